@@ -10,7 +10,7 @@ use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescri
 
 /// The protobuf definitions of earlier releases, oldest first. A release that adds to the state adds its predecessor's
 /// here.
-const EARLIER: [&str; 2] = ["tests/formats/first/wire", "tests/formats/second/wire"];
+const EARLIER_RELEASES: [&str; 2] = ["tests/formats/first/wire", "tests/formats/second/wire"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let files = ["proto/types.proto", "proto/control.proto", "proto/node.proto"];
@@ -29,9 +29,9 @@ fn main() -> Result<(), Box<dyn Error>> {
             [directory],
         )?)?)
     };
-    let earlier = EARLIER.into_iter().map(pool).collect::<Result<Vec<_>, _>>()?;
+    let earlier = EARLIER_RELEASES.into_iter().map(pool).collect::<Result<Vec<_>, _>>()?;
     let levels = std::path::Path::new(&std::env::var("OUT_DIR")?).join("levels.rs");
-    std::fs::write(levels, levels_of(&pool("proto")?, &earlier)?)?;
+    std::fs::write(levels, generate_schema_tables(&pool("proto")?, &earlier)?)?;
     // Secret payloads are shared rather than copied, and never printed (see the `Debug` impls in `src/api.rs`).
     let secret = ["BlobVersion", "AssignedBlob", "CreateBlobRequest", "UpdateBlobRequest"]
         .map(|name| format!(".skep.v1.{name}"));
@@ -48,7 +48,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// The tables of `src/store/schema_version.rs`: every message that a transaction can hold, with the release that first knew each field.
-fn levels_of(now: &DescriptorPool, earlier: &[DescriptorPool]) -> Result<String, Box<dyn Error>> {
+fn generate_schema_tables(now: &DescriptorPool, earlier: &[DescriptorPool]) -> Result<String, Box<dyn Error>> {
     let first = now.get_message_by_name("skep.v1.StoreTransaction").ok_or("there is no StoreTransaction")?;
     let mut found = vec![first];
     let mut places = BTreeMap::from([(found[0].full_name().to_owned(), 0)]);
@@ -77,7 +77,7 @@ fn levels_of(now: &DescriptorPool, earlier: &[DescriptorPool]) -> Result<String,
                 }
                 _ => "Kind::Value".to_owned(),
             };
-            let since = earlier.iter().position(|pool| knows(pool, &message, &field)).unwrap_or(earlier.len());
+            let since = earlier.iter().position(|pool| has_field(pool, &message, &field)).unwrap_or(earlier.len());
             let (number, name) = (field.number(), field.name());
             writeln!(text, "        Field {{ number: {number}, name: {name:?}, since: {since}, kind: {kind} }},")?;
         }
@@ -87,6 +87,6 @@ fn levels_of(now: &DescriptorPool, earlier: &[DescriptorPool]) -> Result<String,
     Ok(text)
 }
 
-fn knows(pool: &DescriptorPool, message: &MessageDescriptor, field: &FieldDescriptor) -> bool {
+fn has_field(pool: &DescriptorPool, message: &MessageDescriptor, field: &FieldDescriptor) -> bool {
     pool.get_message_by_name(message.full_name()).is_some_and(|message| message.get_field(field.number()).is_some())
 }

@@ -70,12 +70,12 @@ fn load_balancer() -> Option<Backend> {
 }
 
 /// The path of this binary, for running it again.
-pub(crate) fn own_program() -> Result<PathBuf> {
+pub(crate) fn current_binary() -> Result<PathBuf> {
     std::env::current_exe().context("cannot find the path of the skep binary")
 }
 
 /// The number of sockets passed by socket activation; see sd_listen_fds(3).
-pub(crate) fn listening() -> u32 {
+pub(crate) fn listen_fds_count() -> u32 {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u32>().ok());
     match number("LISTEN_PID") {
         Some(pid) if pid == std::process::id() => number("LISTEN_FDS").unwrap_or(0),
@@ -86,12 +86,12 @@ pub(crate) fn listening() -> u32 {
 /// Runs a future to completion: pulls, and requests to the swarm agent. Local operations avoid it, because starting its
 /// threads would be a large part of a container's start time.
 pub(crate) fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
-    to_end(tokio::runtime::Builder::new_multi_thread().worker_threads(2), future)
+    run_on_runtime(tokio::runtime::Builder::new_multi_thread().worker_threads(2), future)
 }
 
 /// Like [`block_on`], but single-threaded, for sequential work.
-pub(crate) fn block_on_here<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
-    to_end(&mut tokio::runtime::Builder::new_current_thread(), future)
+pub(crate) fn block_on_current_thread<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
+    run_on_runtime(&mut tokio::runtime::Builder::new_current_thread(), future)
 }
 
 /// Runs the agent to completion. CPU-bound and blocking work runs on separate threads, on all CPUs. The async workers
@@ -99,10 +99,10 @@ pub(crate) fn block_on_here<T>(future: impl Future<Output = Result<T>>) -> Resul
 pub(crate) fn serve<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     const THREADS_MAX: usize = 4;
     let threads = std::thread::available_parallelism().map_or(1, |all| (all.get() / 2).clamp(1, THREADS_MAX));
-    to_end(tokio::runtime::Builder::new_multi_thread().worker_threads(threads).thread_name("agent"), future)
+    run_on_runtime(tokio::runtime::Builder::new_multi_thread().worker_threads(threads).thread_name("agent"), future)
 }
 
-fn to_end<T>(runtime: &mut tokio::runtime::Builder, future: impl Future<Output = Result<T>>) -> Result<T> {
+fn run_on_runtime<T>(runtime: &mut tokio::runtime::Builder, future: impl Future<Output = Result<T>>) -> Result<T> {
     install_crypto();
     let runtime = runtime.enable_all().build().context("cannot start the async runtime")?;
     let result = runtime.block_on(future);

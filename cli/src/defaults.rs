@@ -60,7 +60,7 @@ pub(crate) fn host_of_context(name: &str) -> Option<String> {
 ///
 /// # Errors
 /// A setting that the command needs is invalid.
-pub(crate) fn fill(command: &mut Command) -> Result<()> {
+pub(crate) fn fill_unset_flags(command: &mut Command) -> Result<()> {
     // As in Docker, an invalid file does not fail the command.
     let settings = Settings::read().unwrap_or_else(|error| {
         eprintln!("WARNING: ignoring Docker's config.json: {error}");
@@ -81,7 +81,7 @@ fn apply(command: &mut Command, settings: &Settings, default_platform: Option<St
         let read = |text| options::detach_keys(text).map_err(|error| anyhow!("invalid detach keys ({text}): {error}"));
         *keys = settings.detach_keys.as_deref().filter(|text| !text.is_empty()).map(read).transpose()?;
     }
-    if let Some(variables) = variables(command) {
+    if let Some(variables) = env_flags(command) {
         settings.add_proxies(variables);
     }
     if let Some(filters) = prune_filters(command) {
@@ -183,7 +183,7 @@ fn prune_filters(command: &mut Command) -> Option<&mut Vec<Filter>> {
 }
 
 /// The environment variables of `run` and `create`, or the build arguments of `build`.
-fn variables(command: &mut Command) -> Option<&mut Vec<String>> {
+fn env_flags(command: &mut Command) -> Option<&mut Vec<String>> {
     Some(match command {
         Command::Run(args) | Command::Container(OfContainer::Run(args)) => &mut args.create.environment.env,
         Command::Create(args) | Command::Container(OfContainer::Create(args)) => &mut args.create.environment.env,
@@ -253,8 +253,8 @@ mod tests {
     fn proxies_are_variables_unless_flags_name_them() {
         let mut command = filled("skep run -e HTTP_PROXY -e no_proxy=y x");
         let expected = ["HTTP_PROXY", "no_proxy=y", "http_proxy=http://p:1", "NO_PROXY=x.org"];
-        assert_eq!(*variables(&mut command).unwrap(), expected);
-        assert_eq!(variables(&mut filled("skep build .")).unwrap().len(), 4);
+        assert_eq!(*env_flags(&mut command).unwrap(), expected);
+        assert_eq!(env_flags(&mut filled("skep build .")).unwrap().len(), 4);
     }
 
     #[test]
@@ -263,7 +263,7 @@ mod tests {
             let set = Some(set.iter().map(|text| (*text).to_owned()).collect());
             let settings = Settings { prune_filters: set, ..Settings::default() };
             let mut command = read(&format!("skep {line}"));
-            apply(&mut command, &settings, None).map(|()| filter::all(prune_filters(&mut command).unwrap()))
+            apply(&mut command, &settings, None).map(|()| filter::to_filters(prune_filters(&mut command).unwrap()))
         };
         for noun in ["builder", "container", "image", "network", "system", "volume"] {
             let filters = pruned(&format!("{noun} prune"), &["label!=keep", "until=24h"]).unwrap();

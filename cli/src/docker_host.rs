@@ -16,21 +16,21 @@ const CONTEXT: &str = "DOCKER_CONTEXT";
 const HERE: &str = "default";
 const SOCKET: &str = "docker.sock";
 /// The default socket directories of Docker and skep.
-const PLACES: [&str; 2] = ["/run", "/run/skep"];
+const SOCKET_DIRECTORIES: [&str; 2] = ["/run", "/run/skep"];
 /// A file in the run root that lists, one per line, the other sockets on which this node's API has listened since boot.
-const OTHERS: &str = "docker-sockets";
+const EXTRA_SOCKETS_FILE: &str = "docker-sockets";
 
 /// Rejects a Docker command that targets another host or engine.
 ///
 /// # Errors
 /// The command targets another host or engine.
-pub(crate) fn refuse(command: &Command, run_root: &Path) -> Result<()> {
-    if is_skeps_own(command) {
+pub(crate) fn reject_remote_target(command: &Command, run_root: &Path) -> Result<()> {
+    if ignores_docker_host(command) {
         return Ok(());
     }
     let variable = |name: &str| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned());
     let session = context::environment().runtime_directory;
-    let places = PLACES.into_iter().map(Path::new).chain([run_root]).chain(session.as_deref());
+    let places = SOCKET_DIRECTORIES.into_iter().map(Path::new).chain([run_root]).chain(session.as_deref());
     let contexts = Contexts { current: &defaults::current_context, host_of: &defaults::host_of_context };
     let sockets = || places.clone().map(|place| place.join(SOCKET)).chain(other_sockets(run_root)).collect();
     check(variable, &contexts, &sockets)
@@ -40,22 +40,22 @@ pub(crate) fn refuse(command: &Command, run_root: &Path) -> Result<()> {
 ///
 /// # Errors
 /// The list of sockets cannot be written.
-pub(crate) fn own_socket(socket: &Path, run_root: &Path) -> io::Result<()> {
+pub(crate) fn register_own_socket(socket: &Path, run_root: &Path) -> io::Result<()> {
     let socket = std::path::absolute(socket)?;
     if socket == run_root.join(SOCKET) || other_sockets(run_root).contains(&socket) {
         return Ok(());
     }
     skep_common::files::make_directory(run_root).map_err(|error| error.source)?;
-    let mut list = fs::File::options().create(true).append(true).open(run_root.join(OTHERS))?;
+    let mut list = fs::File::options().create(true).append(true).open(run_root.join(EXTRA_SOCKETS_FILE))?;
     list.write_all(format!("{}\n", socket.display()).as_bytes())
 }
 
 fn other_sockets(run_root: &Path) -> Vec<PathBuf> {
-    fs::read_to_string(run_root.join(OTHERS)).unwrap_or_default().lines().map(PathBuf::from).collect()
+    fs::read_to_string(run_root.join(EXTRA_SOCKETS_FILE)).unwrap_or_default().lines().map(PathBuf::from).collect()
 }
 
 /// Whether the command is not one of Docker's, or does not use an engine.
-fn is_skeps_own(command: &Command) -> bool {
+fn ignores_docker_host(command: &Command) -> bool {
     match command {
         Command::Compose(args) => matches!(args.command, compose::Command::Config(_) | compose::Command::Version(_)),
         Command::Agent(_)
@@ -75,7 +75,7 @@ fn is_skeps_own(command: &Command) -> bool {
 }
 
 /// Makes a child skep process use this host, like its parent.
-pub(crate) fn stay_here(program: &mut std::process::Command) {
+pub(crate) fn force_local_target(program: &mut std::process::Command) {
     program.env_remove(HOST).env(CONTEXT, HERE);
 }
 
@@ -93,7 +93,7 @@ fn check(
 ) -> Result<()> {
     let set = |name: &str| variable(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
     if let Some(host) = set(HOST) {
-        if !is_here(&host, &sockets()) {
+        if !is_local_socket(&host, &sockets()) {
             bail!(
                 "{HOST} is {host}, but skep manages only this host's own containers: unset {HOST} to use them, or \
                  run ssh HOST skep … for another host"
@@ -103,7 +103,7 @@ fn check(
     }
     let in_file = || Some(("docker's currentContext", (contexts.current)()?));
     let chosen = set(CONTEXT).map(|context| (CONTEXT, context)).or_else(in_file);
-    let is_own = |context: &str| (contexts.host_of)(context).is_some_and(|host| is_here(&host, &sockets()));
+    let is_own = |context: &str| (contexts.host_of)(context).is_some_and(|host| is_local_socket(&host, &sockets()));
     if let Some((name, context)) =
         chosen.filter(|(_, context)| !context.is_empty() && context != HERE && !is_own(context))
     {
@@ -116,7 +116,7 @@ fn check(
 }
 
 /// Whether an address is that of one of these sockets.
-fn is_here(address: &str, sockets: &[PathBuf]) -> bool {
+fn is_local_socket(address: &str, sockets: &[PathBuf]) -> bool {
     let Some(path) = address.strip_prefix("unix://") else { return false };
     // `/var/run` is the same directory as `/run`.
     let plain = |path: &Path| match path.strip_prefix("/var/run") {
@@ -190,14 +190,14 @@ mod tests {
             ("skep swarm leave", false),
         ] {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            assert_eq!(is_skeps_own(&usage::parse(&words).unwrap().command.unwrap()), expected, "{line}");
+            assert_eq!(ignores_docker_host(&usage::parse(&words).unwrap().command.unwrap()), expected, "{line}");
         }
     }
 
     #[test]
     fn what_this_program_starts_works_here_as_it_does() {
         let mut program = std::process::Command::new("skep");
-        stay_here(&mut program);
+        force_local_target(&mut program);
         let set = program.get_envs().filter_map(|(name, value)| Some((name.to_str()?, value?.to_str()?)));
         assert_eq!(said(&set.collect::<Vec<_>>(), Some("prod")), None);
     }

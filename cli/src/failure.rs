@@ -5,7 +5,7 @@ use std::fmt;
 use skep_common::parallel;
 
 /// How many containers are processed concurrently.
-const AT_ONCE: usize = 50;
+const CONCURRENCY: usize = 50;
 
 /// An error with a custom message or exit code.
 #[derive(Debug)]
@@ -25,11 +25,11 @@ impl fmt::Display for Failure {
 impl std::error::Error for Failure {}
 
 /// The failure of `run`, `create`: `skep: …`, a hint, and docker's 125, 126 or 127.
-pub(crate) fn of_run(command: &str, error: &anyhow::Error) -> anyhow::Error {
+pub(crate) fn run_failure(command: &str, error: &anyhow::Error) -> anyhow::Error {
     if error.is::<Failure>() {
         return Failure { message: error.to_string(), code: describe(error).code }.into();
     }
-    let cause = error.chain().find_map(of_runtime);
+    let cause = error.chain().find_map(as_runtime_error);
     let code = match cause {
         // These concern another container whose network or volumes were requested: this one was not created or not
         // started.
@@ -51,7 +51,7 @@ pub(crate) fn kind(error: &anyhow::Error) -> Option<skep_engine::ErrorKind> {
     error.chain().find_map(|cause| cause.downcast_ref::<skep_engine::Error>()).map(skep_engine::Error::kind)
 }
 
-fn of_runtime<'a>(cause: &'a (dyn std::error::Error + 'static)) -> Option<&'a skep_runtime::Error> {
+fn as_runtime_error<'a>(cause: &'a (dyn std::error::Error + 'static)) -> Option<&'a skep_runtime::Error> {
     let of_engine = cause
         .downcast_ref::<skep_engine::Error>()
         .or_else(|| cause.downcast_ref::<Box<skep_engine::Error>>().map(|error| &**error));
@@ -74,8 +74,8 @@ pub(crate) fn chain(error: &anyhow::Error) -> String {
     skep_engine::error::chain_of(error.as_ref())
 }
 
-/// Like [`each`], for async swarm operations. Prints each name that succeeded.
-pub(crate) async fn each_named(
+/// Like [`for_each_name`], for async swarm operations. Prints each name that succeeded.
+pub(crate) async fn for_each_name_async(
     names: &[String],
     action: impl AsyncFn(&str) -> skep_engine::error::Result<()>,
 ) -> anyhow::Result<i32> {
@@ -93,30 +93,30 @@ pub(crate) async fn each_named(
 }
 
 /// Runs `action` on each name and prints its result. Continues after errors, and then returns exit code 1.
-pub(crate) fn each<'a, T: AsRef<str> + 'a>(
+pub(crate) fn for_each_name<'a, T: AsRef<str> + 'a>(
     names: impl IntoIterator<Item = &'a T>,
     mut action: impl FnMut(&str) -> anyhow::Result<String>,
 ) -> anyhow::Result<i32> {
     let mut code = 0;
     for name in names {
-        code = code.max(tell(action(name.as_ref()))?);
+        code = code.max(print_outcome(action(name.as_ref()))?);
     }
     Ok(code)
 }
 
-/// Like [`each`], with the same concurrency as the Docker CLI, so that a slow container does not delay the others.
-pub(crate) fn each_at_once(
+/// Like [`for_each_name`], with the same concurrency as the Docker CLI, so that a slow container does not delay the others.
+pub(crate) fn for_each_name_parallel(
     names: &[String],
     action: &(dyn Fn(&str) -> anyhow::Result<String> + Sync),
 ) -> anyhow::Result<i32> {
     let mut outcome = Ok(0);
     parallel::each(
         names,
-        AT_ONCE,
+        CONCURRENCY,
         |name| action(name),
         |said| {
             if let Ok(before) = outcome {
-                outcome = tell(said).map(|code| code.max(before));
+                outcome = print_outcome(said).map(|code| code.max(before));
             }
         },
     );
@@ -124,7 +124,7 @@ pub(crate) fn each_at_once(
 }
 
 /// Prints a result or its error, and returns the exit code.
-fn tell(done: anyhow::Result<String>) -> anyhow::Result<i32> {
+fn print_outcome(done: anyhow::Result<String>) -> anyhow::Result<i32> {
     match done {
         Ok(said) if said.is_empty() => Ok(0),
         Ok(said) => crate::format::output::line(said).map(|()| 0),
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn a_run_fails_with_125_for_want_of_another_container() {
         let missing = skep_runtime::Error::NoSuchContainer("nono".to_owned());
-        let failed = of_run("run", &missing.into());
+        let failed = run_failure("run", &missing.into());
         assert_eq!(describe(&failed).code, 125);
         assert!(failed.to_string().contains("No such container: nono"), "{failed}");
     }

@@ -13,7 +13,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _};
 
-use self::queue::{LastLines, Queue};
+use self::queue::{FlushGuard, Queue};
 use crate::traces::Traces;
 
 /// The level of `-l` and `-D`, or else `default`.
@@ -32,7 +32,7 @@ pub(crate) fn start(level: &str) -> Result<()> {
 }
 
 /// Starts an agent's non-blocking log, to `file` or stderr. Dropping the result flushes it.
-pub(crate) fn start_aside(level: &str, file: Option<&Path>, traces: Option<Traces>) -> Result<LastLines> {
+pub(crate) fn start_non_blocking(level: &str, file: Option<&Path>, traces: Option<Traces>) -> Result<FlushGuard> {
     let queue = match file {
         Some(path) => {
             let log = File::options().create(true).append(true).open(path);
@@ -42,7 +42,7 @@ pub(crate) fn start_aside(level: &str, file: Option<&Path>, traces: Option<Trace
     };
     let queue = queue.context("cannot start the thread that writes the log")?;
     start_with(level, BoxMakeWriter::new(queue.clone()), traces)?;
-    Ok(LastLines(queue))
+    Ok(FlushGuard(queue))
 }
 
 /// `SKEP_LOG` refines the level, as `RUST_LOG` does elsewhere; what is traced does not depend on it.

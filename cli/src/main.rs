@@ -28,13 +28,13 @@ fn main() -> ExitCode {
         return exit_code(code);
     }
     let words: Vec<std::ffi::OsString> = std::env::args_os().collect();
-    if let Some((name, words)) = commands::oci::asked_for(&words) {
+    if let Some((name, words)) = commands::oci::detect_invocation(&words) {
         return exit_code(commands::oci::main(name, words));
     }
-    if let Some(words) = commands::completion::asked_for(&words) {
-        return exit_code(commands::completion::answer(words));
+    if let Some(words) = commands::completion::requested_words(&words) {
+        return exit_code(commands::completion::print_candidates(words));
     }
-    if commands::version::is_all(&words) {
+    if commands::version::is_version_only(&words) {
         return exit_code(commands::version::short().unwrap_or(1));
     }
     let cli = match args::usage::parse(&words) {

@@ -17,7 +17,7 @@ use crate::failure;
 
 /// What a command requires when run by an unprivileged user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Need {
+enum Requirement {
     /// Nothing.
     Nothing,
     /// Per-user state directories.
@@ -28,8 +28,8 @@ enum Need {
     Root,
 }
 
-impl Need {
-    fn of(command: &Command) -> Self {
+impl Requirement {
+    fn for_command(command: &Command) -> Self {
         match command {
             Command::Version(_)
             | Command::Completion(_)
@@ -55,8 +55,8 @@ impl Need {
 
 /// For an unprivileged user, replaces the default `--root` and `--run-root`, which only root can access, with per-user
 /// directories.
-pub(crate) fn settle(command: &Command, global: &mut Global) -> Result<()> {
-    if geteuid().is_root() || matches!(Need::of(command), Need::Nothing | Need::Root) {
+pub(crate) fn apply_user_directories(command: &Command, global: &mut Global) -> Result<()> {
+    if geteuid().is_root() || matches!(Requirement::for_command(command), Requirement::Nothing | Requirement::Root) {
         return Ok(());
     }
     let usual = Roots::default();
@@ -64,8 +64,8 @@ pub(crate) fn settle(command: &Command, global: &mut Global) -> Result<()> {
         global.root = data_directory(|name| std::env::var_os(name))?;
     }
     if global.run_root == usual.run_root {
-        let given = variable(&|name| std::env::var_os(name), "XDG_RUNTIME_DIR");
-        global.run_root = match given.filter(|directory| !is_anothers(directory)) {
+        let given = directory_from_env(&|name| std::env::var_os(name), "XDG_RUNTIME_DIR");
+        global.run_root = match given.filter(|directory| !is_owned_by_other_user(directory)) {
             Some(directory) => directory.join("skep"),
             None => runtime_directory()?,
         };
@@ -76,15 +76,15 @@ pub(crate) fn settle(command: &Command, global: &mut Global) -> Result<()> {
 /// Enters an unprivileged user's namespaces as root, if the command needs them. The process must be single-threaded,
 /// and must keep the result until it exits.
 pub(crate) fn enter(command: &Command, roots: &Roots) -> Result<Option<Presence>> {
-    match Need::of(command) {
+    match Requirement::for_command(command) {
         _ if geteuid().is_root() => return Ok(None),
-        Need::Nothing | Need::Place => return Ok(None),
-        Need::Root => bail!("permission denied: swarm commands require root (try: sudo skep …)"),
-        Need::Containers => {}
+        Requirement::Nothing | Requirement::Place => return Ok(None),
+        Requirement::Root => bail!("permission denied: swarm commands require root (try: sudo skep …)"),
+        Requirement::Containers => {}
     }
     let login = ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok().filter(|name| !name.is_empty()));
     let entered = rootless::enter(roots, login.as_deref());
-    let (presence, warnings) = entered.map_err(|error| of_command(command, error.into()))?;
+    let (presence, warnings) = entered.map_err(|error| command_failure(command, error.into()))?;
     for warning in warnings {
         eprintln!("WARNING: {warning}");
     }
@@ -92,26 +92,27 @@ pub(crate) fn enter(command: &Command, roots: &Roots) -> Result<Option<Presence>
 }
 
 /// Reports a failure to enter the namespaces with the command's own message format and exit code.
-fn of_command(command: &Command, error: anyhow::Error) -> anyhow::Error {
+fn command_failure(command: &Command, error: anyhow::Error) -> anyhow::Error {
     match command {
-        Command::Run(_) | Command::Container(OfContainer::Run(_)) => failure::of_run("run", &error),
-        Command::Create(_) | Command::Container(OfContainer::Create(_)) => failure::of_run("create", &error),
+        Command::Run(_) | Command::Container(OfContainer::Run(_)) => failure::run_failure("run", &error),
+        Command::Create(_) | Command::Container(OfContainer::Create(_)) => failure::run_failure("create", &error),
         _ => error,
     }
 }
 
 /// Whether another user owns a directory, as with a session's directory after `su`.
-fn is_anothers(directory: &Path) -> bool {
+fn is_owned_by_other_user(directory: &Path) -> bool {
     std::fs::metadata(directory).is_ok_and(|found| found.uid() != getuid().as_raw())
 }
 
 /// A directory that a variable names; one that is empty or relative does not count (XDG Base Directory Specification).
-fn variable(read: &dyn Fn(&str) -> Option<OsString>, name: &str) -> Option<PathBuf> {
+fn directory_from_env(read: &dyn Fn(&str) -> Option<OsString>, name: &str) -> Option<PathBuf> {
     read(name).map(PathBuf::from).filter(|path| path.is_absolute())
 }
 
 fn data_directory(read: impl Fn(&str) -> Option<OsString>) -> Result<PathBuf> {
-    let data = variable(&read, "XDG_DATA_HOME").or_else(|| Some(variable(&read, "HOME")?.join(".local/share")));
+    let data = directory_from_env(&read, "XDG_DATA_HOME")
+        .or_else(|| Some(directory_from_env(&read, "HOME")?.join(".local/share")));
     Ok(data.context("HOME is not set: set it, or choose a data directory with --root")?.join("skep"))
 }
 
@@ -159,15 +160,15 @@ mod tests {
     #[test]
     fn only_a_swarm_takes_root() {
         for (line, need) in [
-            ("skep run busybox", Need::Containers),
-            ("skep network ls", Need::Containers),
-            ("skep version", Need::Nothing),
-            ("skep login", Need::Place),
-            ("skep swarm init", Need::Root),
-            ("skep service ls", Need::Root),
+            ("skep run busybox", Requirement::Containers),
+            ("skep network ls", Requirement::Containers),
+            ("skep version", Requirement::Nothing),
+            ("skep login", Requirement::Place),
+            ("skep swarm init", Requirement::Root),
+            ("skep service ls", Requirement::Root),
         ] {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            assert_eq!(Need::of(&usage::parse(&words).unwrap().command.unwrap()), need, "{line}");
+            assert_eq!(Requirement::for_command(&usage::parse(&words).unwrap().command.unwrap()), need, "{line}");
         }
     }
 }

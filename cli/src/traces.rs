@@ -42,7 +42,7 @@ const ERROR: &str = "error";
 pub(crate) struct Traces(BatchSpanProcessor);
 
 /// The first of these environment variables that is set and not empty.
-fn said(names: &[&str]) -> Option<String> {
+fn first_env_value(names: &[&str]) -> Option<String> {
     names.iter().find_map(|name| env::var(name).ok().filter(|value| !value.is_empty()))
 }
 
@@ -50,13 +50,13 @@ fn said(names: &[&str]) -> Option<String> {
 ///
 /// # Errors
 /// The configuration is invalid or unsupported.
-pub(crate) fn wanted() -> Result<Option<Traces>> {
-    let is_off = said(&["OTEL_SDK_DISABLED"]).is_some_and(|value| value.eq_ignore_ascii_case("true"))
-        || said(&["OTEL_TRACES_EXPORTER"]).is_some_and(|value| value == "none");
-    if is_off || said(&["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"]).is_none() {
+pub(crate) fn from_environment() -> Result<Option<Traces>> {
+    let is_off = first_env_value(&["OTEL_SDK_DISABLED"]).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+        || first_env_value(&["OTEL_TRACES_EXPORTER"]).is_some_and(|value| value == "none");
+    if is_off || first_env_value(&["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"]).is_none() {
         return Ok(None);
     }
-    let protocol = said(&["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"]);
+    let protocol = first_env_value(&["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"]);
     if let Some(protocol) = protocol.filter(|protocol| protocol != PROTOCOL) {
         bail!(
             "traces cannot be sent by {protocol:?}: set OTEL_EXPORTER_OTLP_PROTOCOL to {PROTOCOL}, and use the \
@@ -73,7 +73,7 @@ pub(crate) fn wanted() -> Result<Option<Traces>> {
 
 /// The HTTP client. On a host without CA certificates, it trusts the same roots as registry access.
 fn client() -> Result<Client> {
-    let timeout = said(&["OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "OTEL_EXPORTER_OTLP_TIMEOUT"]);
+    let timeout = first_env_value(&["OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "OTEL_EXPORTER_OTLP_TIMEOUT"]);
     let timeout = timeout.and_then(|text| text.parse().ok()).map(Duration::from_millis);
     let timeout = timeout.unwrap_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT);
     let builder = || Client::builder().timeout(timeout).dns_resolver(std::sync::Arc::new(Resolver::default()));
@@ -91,7 +91,7 @@ fn resource() -> Resource {
         .with_attribute(KeyValue::new("service.version", skep_engine::VERSION))
         .with_attribute(KeyValue::new("host.name", host))
         .with_detector(Box::new(EnvResourceDetector::new()));
-    match said(&["OTEL_SERVICE_NAME"]) {
+    match first_env_value(&["OTEL_SERVICE_NAME"]) {
         Some(name) => resource.with_service_name(name).build(),
         None => resource.build(),
     }
@@ -123,7 +123,7 @@ impl SpanExporter for Exporter {
 
 /// The data collected for a span.
 #[derive(Debug, Clone)]
-struct Seen {
+struct SpanState {
     /// `None` if no enclosing span is exported or belongs to a task.
     trace: Option<TraceId>,
     id: SpanId,
@@ -134,7 +134,7 @@ struct Seen {
     error: Option<String>,
 }
 
-impl Seen {
+impl SpanState {
     fn new(around: Option<&Self>, is_traced: bool) -> Self {
         let id = if is_traced { SpanId::from_bytes(rand::random()) } else { SpanId::INVALID };
         let parent = around
@@ -149,13 +149,13 @@ impl Seen {
         }
     }
 
-    fn note(&mut self, field: &Field, value: String) {
+    fn record_field(&mut self, field: &Field, value: String) {
         if field.name() == ERROR {
             self.error = Some(value);
             return;
         }
         if field.name() == TASK {
-            let trace = Some(trace_of(&value));
+            let trace = Some(task_trace_id(&value));
             if self.trace != trace {
                 (self.trace, self.parent) = (trace, SpanId::INVALID);
             }
@@ -164,7 +164,7 @@ impl Seen {
         self.fields.push(KeyValue::new(field.name(), value));
     }
 
-    fn ended(self, name: &'static str) -> SpanData {
+    fn into_span_data(self, name: &'static str) -> SpanData {
         let (trace, flags) = (self.trace.unwrap_or(TraceId::INVALID), TraceFlags::SAMPLED);
         SpanData {
             span_context: SpanContext::new(trace, self.id, flags, false, TraceState::default()),
@@ -184,18 +184,18 @@ impl Seen {
     }
 }
 
-impl Visit for Seen {
+impl Visit for SpanState {
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.note(field, value.to_owned());
+        self.record_field(field, value.to_owned());
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        self.note(field, format!("{value:?}"));
+        self.record_field(field, format!("{value:?}"));
     }
 }
 
 /// A task's trace ID: the task ID read as a base-36 number, which fits in 128 bits.
-fn trace_of(task: &str) -> TraceId {
+fn task_trace_id(task: &str) -> TraceId {
     let digits = task.chars().filter_map(|digit| digit.to_digit(36));
     let number = digits.fold(0_u128, |number, digit| number.wrapping_mul(36).wrapping_add(digit.into()));
     TraceId::from_bytes(number.to_be_bytes())
@@ -208,8 +208,8 @@ fn is_traced(metadata: &Metadata<'_>) -> bool {
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Traces {
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
         let Some(span) = context.span(id) else { return };
-        let around = span.parent().and_then(|parent| parent.extensions().get::<Seen>().cloned());
-        let mut seen = Seen::new(around.as_ref(), is_traced(attributes.metadata()));
+        let around = span.parent().and_then(|parent| parent.extensions().get::<SpanState>().cloned());
+        let mut seen = SpanState::new(around.as_ref(), is_traced(attributes.metadata()));
         attributes.record(&mut seen);
         // Child spans inherit the trace ID.
         if is_traced(attributes.metadata()) {
@@ -221,16 +221,16 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Traces {
     fn on_record(&self, id: &Id, values: &Record<'_>, context: Context<'_, S>) {
         let Some(span) = context.span(id) else { return };
         let mut extensions = span.extensions_mut();
-        if let Some(seen) = extensions.get_mut::<Seen>() {
+        if let Some(seen) = extensions.get_mut::<SpanState>() {
             values.record(seen);
         }
     }
 
     fn on_close(&self, id: Id, context: Context<'_, S>) {
         let Some(span) = context.span(&id).filter(|span| is_traced(span.metadata())) else { return };
-        let seen = span.extensions_mut().remove::<Seen>();
+        let seen = span.extensions_mut().remove::<SpanState>();
         if let Some(seen) = seen {
-            self.0.on_end(seen.ended(span.name()));
+            self.0.on_end(seen.into_span_data(span.name()));
         }
     }
 }

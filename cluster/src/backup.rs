@@ -14,7 +14,7 @@ use crate::api::StoreSnapshot;
 use crate::raft::DiskKey;
 use crate::store::View;
 
-const MARK: &[u8; 8] = b"SKEPSNP1";
+const MAGIC: &[u8; 8] = b"SKEPSNP1";
 
 /// What a file says of the state in it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +42,7 @@ pub struct Description {
     pub sha256: String,
 }
 
-fn damaged(reason: &str) -> Error {
+fn corrupt_error(reason: &str) -> Error {
     Error::bad_argument(format!("invalid swarm snapshot: {reason}"))
 }
 
@@ -50,7 +50,7 @@ fn checksum(sealed: &[u8]) -> String {
     digest(&SHA256, sealed).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn key(bytes: &[u8]) -> Result<DiskKey, Error> {
+fn parse_key(bytes: &[u8]) -> Result<DiskKey, Error> {
     DiskKey::new(bytes).map_err(|_| Error::bad_argument("the snapshot's key must have 32 bytes"))
 }
 
@@ -76,25 +76,26 @@ pub(crate) fn write(view: &View, key_bytes: &[u8], now_ns: i64) -> Result<Vec<u8
         sha256: String::new(),
     };
     let internal = |error: &dyn std::error::Error| Error::new(ErrorKind::Internal, error.to_string());
-    let sealed = key(key_bytes)?.seal(MARK, view.snapshot().encode_to_vec()).map_err(|error| internal(&error))?;
+    let sealed =
+        parse_key(key_bytes)?.encrypt(MAGIC, view.snapshot().encode_to_vec()).map_err(|error| internal(&error))?;
     description.sha256 = checksum(&sealed);
     let description = serde_json::to_vec(&description).map_err(|error| internal(&error))?;
     let length = u32::try_from(description.len()).map_err(|error| internal(&error))?;
-    Ok([MARK.as_slice(), &length.to_le_bytes(), &description, &sealed].concat())
+    Ok([MAGIC.as_slice(), &length.to_le_bytes(), &description, &sealed].concat())
 }
 
 /// The description and the encrypted state, after verifying the checksum.
-fn read(file: &[u8]) -> Result<(Description, &[u8]), Error> {
-    let rest = file.strip_prefix(MARK).ok_or_else(|| damaged("the file header is not recognized"))?;
+fn split_and_verify(file: &[u8]) -> Result<(Description, &[u8]), Error> {
+    let rest = file.strip_prefix(MAGIC).ok_or_else(|| corrupt_error("the file header is not recognized"))?;
     let parts = rest.split_at_checked(4).and_then(|(length, rest)| {
         let length = u32::from_le_bytes(length.try_into().ok()?);
         rest.split_at_checked(usize::try_from(length).ok()?)
     });
-    let (description, sealed) = parts.ok_or_else(|| damaged("the file is truncated"))?;
+    let (description, sealed) = parts.ok_or_else(|| corrupt_error("the file is truncated"))?;
     let description: Description =
-        serde_json::from_slice(description).map_err(|_| damaged("its description cannot be read"))?;
+        serde_json::from_slice(description).map_err(|_| corrupt_error("its description cannot be read"))?;
     if checksum(sealed) != description.sha256 {
-        return Err(damaged("checksum mismatch"));
+        return Err(corrupt_error("checksum mismatch"));
     }
     Ok((description, sealed))
 }
@@ -107,7 +108,7 @@ pub fn describe(file: &[u8], key: Option<&[u8]>) -> Result<Description, Error> {
     if let Some(key) = key {
         open(file, key)?;
     }
-    Ok(read(file)?.0)
+    Ok(split_and_verify(file)?.0)
 }
 
 /// The state in the file.
@@ -115,8 +116,8 @@ pub fn describe(file: &[u8], key: Option<&[u8]>) -> Result<Description, Error> {
 /// # Errors
 /// As [`describe`].
 pub(crate) fn open(file: &[u8], key_bytes: &[u8]) -> Result<View, Error> {
-    let (_, sealed) = read(file)?;
-    let plain = key(key_bytes)?.open(MARK, sealed);
+    let (_, sealed) = split_and_verify(file)?;
+    let plain = parse_key(key_bytes)?.decrypt(MAGIC, sealed);
     let plain = plain.map_err(|_| Error::bad_argument("the snapshot was encrypted with another key"))?;
     let snapshot: StoreSnapshot =
         crate::raft::read_whole(&plain).map_err(|error| Error::new(ErrorKind::NotSupported, error.to_string()))?;
@@ -162,7 +163,7 @@ mod tests {
         assert_eq!(open(&file, &key).unwrap().services(), view.services());
         let refused = |file: &[u8], key: &[u8]| describe(file, Some(key)).unwrap_err().kind();
         assert_eq!(refused(&file, &new_key()), ErrorKind::BadArgument);
-        for byte in (0..MARK.len() + 4).chain([file.len() / 2, file.len() - 1]) {
+        for byte in (0..MAGIC.len() + 4).chain([file.len() / 2, file.len() - 1]) {
             let mut damaged = file.clone();
             damaged[byte] ^= 1;
             assert_eq!(refused(&damaged, &key), ErrorKind::BadArgument, "byte {byte}");

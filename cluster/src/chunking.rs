@@ -14,10 +14,10 @@ use crate::model;
 /// A part has so many bytes of tasks at most, but for the last task in it.
 const PART_BYTES: usize = 4 << 20;
 
-type Answers<T> = BoxStream<'static, Result<T, Error>>;
+type ResponseStream<T> = BoxStream<'static, Result<T, Error>>;
 
 /// A response whose tasks may continue in further chunks.
-pub(crate) trait Parted: Default + Send + 'static {
+pub(crate) trait Chunked: Default + Send + 'static {
     /// Those that it has.
     fn tasks(&mut self) -> &mut Vec<Task>;
 
@@ -33,7 +33,7 @@ pub(crate) trait Parted: Default + Send + 'static {
 
 macro_rules! parted {
     ($($answer:ident)*) => {$(
-        impl Parted for $answer {
+        impl Chunked for $answer {
             fn tasks(&mut self) -> &mut Vec<Task> {
                 &mut self.tasks
             }
@@ -49,7 +49,10 @@ parted! { ListTasksResponse WatchServiceResponse WatchSwarmResponse }
 
 /// One page of the tasks whose ID follows `after`, in ID order. A client that sends no ID predates pagination and gets
 /// all tasks.
-pub(crate) fn page<'a>(tasks: impl Iterator<Item = &'a Arc<model::Task>>, after: Option<&str>) -> ListTasksResponse {
+pub(crate) fn page_of_tasks<'a>(
+    tasks: impl Iterator<Item = &'a Arc<model::Task>>,
+    after: Option<&str>,
+) -> ListTasksResponse {
     let is_left = |task: &&Arc<model::Task>| after.is_none_or(|after| task.id.as_str() > after);
     let mut left: Vec<&Arc<model::Task>> = tasks.filter(is_left).collect();
     left.sort_unstable_by_key(|task| &task.id);
@@ -67,11 +70,11 @@ pub(crate) fn page<'a>(tasks: impl Iterator<Item = &'a Arc<model::Task>>, after:
 }
 
 /// Each of the answers in parts.
-pub(crate) fn split<T: Parted>(answers: Answers<T>) -> Answers<T> {
-    answers.map_ok(|answer| stream::iter(parts(answer).into_iter().map(Ok::<T, Error>))).try_flatten().boxed()
+pub(crate) fn split_responses<T: Chunked>(answers: ResponseStream<T>) -> ResponseStream<T> {
+    answers.map_ok(|answer| stream::iter(into_chunks(answer).into_iter().map(Ok::<T, Error>))).try_flatten().boxed()
 }
 
-fn parts<T: Parted>(mut part: T) -> Vec<T> {
+fn into_chunks<T: Chunked>(mut part: T) -> Vec<T> {
     let (mut parts, mut room) = (Vec::new(), PART_BYTES);
     for task in mem::take(part.tasks()) {
         if room == 0 {
@@ -86,9 +89,9 @@ fn parts<T: Parted>(mut part: T) -> Vec<T> {
     parts
 }
 
-/// Reassembles the responses that [`split`] divided. A response whose last chunk never arrives is dropped.
-pub(crate) fn joined<T: Parted>(parts: Answers<T>) -> Answers<T> {
-    let next = |mut parts: Answers<T>| async move {
+/// Reassembles the responses that [`split_responses`] divided. A response whose last chunk never arrives is dropped.
+pub(crate) fn reassemble_responses<T: Chunked>(parts: ResponseStream<T>) -> ResponseStream<T> {
+    let next = |mut parts: ResponseStream<T>| async move {
         let Some(mut answer) = parts.try_next().await? else { return Ok(None) };
         while *answer.more() {
             let Some(part) = parts.try_next().await? else { return Ok(None) };
@@ -113,17 +116,17 @@ mod tests {
     #[test]
     fn a_list_is_had_part_by_part_and_at_once_by_an_earlier_release() {
         let tasks: Vec<_> = (0..30).rev().map(|number| Arc::new(task(number, 400 << 10))).collect();
-        let whole = page(tasks.iter(), None);
+        let whole = page_of_tasks(tasks.iter(), None);
         assert_eq!((whole.tasks.len(), whole.more), (30, false));
-        let (mut answer, mut calls) = (page(tasks.iter(), Some("")), 1);
+        let (mut answer, mut calls) = (page_of_tasks(tasks.iter(), Some("")), 1);
         while answer.more {
-            let part = page(tasks.iter(), answer.tasks.last().map(|task| task.id.as_str()));
+            let part = page_of_tasks(tasks.iter(), answer.tasks.last().map(|task| task.id.as_str()));
             assert!(part.encoded_len() < PART_BYTES + (512 << 10));
             answer.add(part);
             calls += 1;
         }
         assert_eq!((answer, calls), (whole, 3));
-        assert_eq!(page(std::iter::empty(), Some("")), ListTasksResponse::default());
+        assert_eq!(page_of_tasks(std::iter::empty(), Some("")), ListTasksResponse::default());
     }
 
     #[tokio::test]
@@ -134,13 +137,14 @@ mod tests {
             ..WatchServiceResponse::default()
         };
         let told = [answer(25, 400 << 10), answer(0, 0), answer(2, 1)];
-        let sent = || split(stream::iter(told.clone().map(Ok)).boxed());
+        let sent = || split_responses(stream::iter(told.clone().map(Ok)).boxed());
         let parts: Vec<WatchServiceResponse> = sent().try_collect().await.unwrap();
         assert_eq!(parts.iter().map(|part| part.more).collect::<Vec<_>>(), [true, true, false, false, false]);
         assert!(parts.iter().all(|part| part.encoded_len() < PART_BYTES + (512 << 10)));
-        let read: Vec<WatchServiceResponse> = joined(sent()).try_collect().await.unwrap();
+        let read: Vec<WatchServiceResponse> = reassemble_responses(sent()).try_collect().await.unwrap();
         assert_eq!(read, told);
-        let broken: Vec<WatchServiceResponse> = joined(sent().take(2).boxed()).try_collect().await.unwrap();
+        let broken: Vec<WatchServiceResponse> =
+            reassemble_responses(sent().take(2).boxed()).try_collect().await.unwrap();
         assert!(broken.is_empty(), "its end has not come");
     }
 }

@@ -40,7 +40,7 @@ use crate::api::{
     WatchUsageResponse,
 };
 use crate::chunking;
-use crate::chunking::Parted;
+use crate::chunking::Chunked;
 use crate::error::Error;
 use crate::model::TunnelEnd;
 use crate::tunnel::{self, OpenError, Tunnel};
@@ -150,7 +150,7 @@ impl Client {
     /// What the manager refuses; the stream ends with [`ErrorKind::NoQuorum`] when another manager leads.
     pub async fn watch_service(&self, request: WatchServiceRequest) -> Result<Answers<WatchServiceResponse>, Error> {
         let request = WatchServiceRequest { parts: true, ..request };
-        answers(self.control().watch_service(request).await).map(chunking::joined)
+        into_response_stream(self.control().watch_service(request).await).map(chunking::reassemble_responses)
     }
 
     /// All nodes, services, tasks and networks, then what changes of them.
@@ -158,7 +158,8 @@ impl Client {
     /// # Errors
     /// What the manager refuses; the stream ends with [`ErrorKind::NoQuorum`] when another manager leads.
     pub async fn watch_swarm(&self) -> Result<Answers<WatchSwarmResponse>, Error> {
-        answers(self.control().watch_swarm(WatchSwarmRequest { parts: true }).await).map(chunking::joined)
+        into_response_stream(self.control().watch_swarm(WatchSwarmRequest { parts: true }).await)
+            .map(chunking::reassemble_responses)
     }
 
     /// What happens in the swarm.
@@ -166,7 +167,7 @@ impl Client {
     /// # Errors
     /// What the manager refuses; the stream ends with [`ErrorKind::NoQuorum`] when another manager leads.
     pub async fn watch_events(&self, request: WatchEventsRequest) -> Result<Answers<WatchEventsResponse>, Error> {
-        answers(self.control().watch_events(request).await)
+        into_response_stream(self.control().watch_events(request).await)
     }
 
     /// What the tasks of services or of nodes use, every two seconds.
@@ -174,7 +175,7 @@ impl Client {
     /// # Errors
     /// What the manager refuses; the stream ends with [`ErrorKind::NoQuorum`] when another manager leads.
     pub async fn watch_usage(&self, request: WatchUsageRequest) -> Result<Answers<WatchUsageResponse>, Error> {
-        answers(self.control().watch_usage(request).await)
+        into_response_stream(self.control().watch_usage(request).await)
     }
 
     /// Streams, in chunks, a snapshot file from which the swarm can be restored.
@@ -182,7 +183,7 @@ impl Client {
     /// # Errors
     /// What the manager refuses; the stream ends with an error where a part is missing.
     pub async fn save_snapshot(&self, request: SaveSnapshotRequest) -> Result<Answers<SaveSnapshotResponse>, Error> {
-        answers(self.control().save_snapshot(request).await)
+        into_response_stream(self.control().save_snapshot(request).await)
     }
 
     /// Opens a tunnel into the container of a running task, given as SERVICE, SERVICE.SLOT, SERVICE.NODE or a task
@@ -191,10 +192,10 @@ impl Client {
     /// # Errors
     /// [`OpenError::Refused`] if the container's node cannot open it, [`OpenError::Swarm`] if the swarm is unreachable.
     pub async fn open_tunnel(&self, task: &str, end: TunnelEnd) -> Result<Tunnel, OpenError> {
-        let (sender, receiver) = mpsc::channel(tunnel::DEPTH);
+        let (sender, receiver) = mpsc::channel(tunnel::SEND_QUEUE_DEPTH);
         let target = TunnelTarget { r#ref: task.to_owned(), end: Some(end.into()) };
         // There is room for it.
-        let _ = sender.try_send(tunnel::part(Part::Open(target)));
+        let _ = sender.try_send(tunnel::tunnel_message(Part::Open(target)));
         let answer = self.control().open_tunnel(ReceiverStream::new(receiver)).await.map_err(Error::from)?;
         let mut parts = answer.into_inner();
         match parts.message().await.map_err(Error::from)?.and_then(|first| first.part) {
@@ -211,7 +212,7 @@ impl Client {
     /// # Errors
     /// What the manager refuses; the stream ends with [`ErrorKind::Unavailable`] where a node's part is missing.
     pub async fn service_logs(&self, request: ServiceLogsRequest) -> Result<Answers<ServiceLogsResponse>, Error> {
-        answers(self.control().service_logs(request).await)
+        into_response_stream(self.control().service_logs(request).await)
     }
 }
 
@@ -360,7 +361,9 @@ fn check_size(method: &str, bytes: usize) -> Result<(), Error> {
     )))
 }
 
-fn answers<T: Send + 'static>(response: Result<Response<tonic::Streaming<T>>, Status>) -> Result<Answers<T>, Error> {
+fn into_response_stream<T: Send + 'static>(
+    response: Result<Response<tonic::Streaming<T>>, Status>,
+) -> Result<Answers<T>, Error> {
     Ok(response?.into_inner().map(|answer| answer.map_err(Error::from)).boxed())
 }
 
@@ -376,7 +379,7 @@ mod tests {
     use super::*;
     use crate::api::control_server::ControlServer;
     use crate::control::ControlService;
-    use crate::env::Surroundings;
+    use crate::env::AgentEnv;
     use crate::logs::LogBroker;
     use crate::model::Service;
     use crate::store::{MemoryStore, Store, create};
@@ -391,7 +394,7 @@ mod tests {
             service.spec.task.container.env = vec!["x".repeat(500_000)];
             store.propose(vec![create(service)]).await.unwrap();
         }
-        let (surroundings, stop) = (Surroundings::system(), CancellationToken::new());
+        let (surroundings, stop) = (AgentEnv::system(), CancellationToken::new());
         let logs = LogBroker::new(store.clone(), surroundings.clone(), stop.clone());
         let control = ControlService::new(store, None, logs, Timing::default(), surroundings, stop);
         let directory = tempfile::tempdir().unwrap();

@@ -14,10 +14,10 @@ use futures::future::BoxFuture;
 use skep_common::duration::nanoseconds;
 use tokio::sync::oneshot;
 
-use crate::metrics::Measures;
+use crate::metrics::AgentMetrics;
 
 /// So long at most after the wall clock was set, or the machine has woken, [`Clock::sleep_until`] notices.
-const WALL_STEP: Duration = Duration::from_secs(20);
+const WALL_CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The wall clock, which may be set, and the monotonic clock.
 pub trait Clock: Debug + Send + Sync + 'static {
@@ -50,7 +50,7 @@ impl dyn Clock {
     ///
     /// # Errors
     /// If it takes longer.
-    pub(crate) async fn limit<W: Future>(&self, limit: Duration, work: W) -> Result<W::Output, Elapsed> {
+    pub(crate) async fn timeout<W: Future>(&self, limit: Duration, work: W) -> Result<W::Output, Elapsed> {
         let late = self.sleep(limit);
         // Biased: work that finished in time counts, even if it is polled only after the deadline.
         tokio::select! {
@@ -90,7 +90,7 @@ pub trait Threads: Debug + Send + Sync + 'static {
 }
 
 /// Passes `work` to `begin` at once and returns a receiver for its result, which fails if the work does not complete.
-pub(crate) fn done<T: Send + 'static>(
+pub(crate) fn dispatch_work<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
     begin: impl FnOnce(Work),
 ) -> oneshot::Receiver<T> {
@@ -102,7 +102,7 @@ pub(crate) fn done<T: Send + 'static>(
 
 /// The clock, random number generator, thread pool and metrics. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Surroundings {
+pub struct AgentEnv {
     /// Time.
     pub clock: Arc<dyn Clock>,
     /// Random numbers.
@@ -110,32 +110,36 @@ pub struct Surroundings {
     /// Threads.
     pub threads: Arc<dyn Threads>,
     /// Latency metrics.
-    pub measures: Measures,
+    pub measures: AgentMetrics,
 }
 
-impl Surroundings {
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `AgentEnv`")]
+pub type Surroundings = AgentEnv;
+
+impl AgentEnv {
     /// The system's own.
     pub fn system() -> Self {
-        let (clock, chance, threads) = (Arc::new(SystemClock), Arc::new(SystemChance), Arc::new(SystemThreads));
-        Self { clock, chance, threads, measures: Measures::default() }
+        let (clock, chance, threads) = (Arc::new(SystemClock), Arc::new(SystemRng), Arc::new(SystemThreads));
+        Self { clock, chance, threads, measures: AgentMetrics::default() }
     }
 
     /// Runs slow `work` in the caller's span without blocking an async thread.
     ///
     /// # Errors
     /// If it did not come to its end: the runtime ends.
-    pub(crate) async fn aside<T: Send + 'static>(
+    pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, oneshot::error::RecvError> {
         let span = tracing::Span::current();
-        done(move || span.in_scope(work), |work| self.threads.begin(work)).await
+        dispatch_work(move || span.in_scope(work), |work| self.threads.begin(work)).await
     }
 
     /// Those of a simulation.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn simulated(clock: Arc<dyn Clock>, chance: Arc<dyn Chance>) -> Self {
-        Self { clock, chance, threads: Arc::new(OneThread), measures: Measures::default() }
+        Self { clock, chance, threads: Arc::new(InlineThreads), measures: AgentMetrics::default() }
     }
 }
 
@@ -160,7 +164,7 @@ impl Clock for SystemClock {
     fn sleep_until(&self, time: SystemTime) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             // The monotonic clock stops during suspend and ignores changes to the wall clock.
-            while let Ok(left) = time.duration_since(SystemTime::now()).map(|left| left.min(WALL_STEP)) {
+            while let Ok(left) = time.duration_since(SystemTime::now()).map(|left| left.min(WALL_CLOCK_POLL_INTERVAL)) {
                 if left.is_zero() {
                     return;
                 }
@@ -172,9 +176,9 @@ impl Clock for SystemClock {
 
 /// The system's generator.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct SystemChance;
+pub(crate) struct SystemRng;
 
-impl Chance for SystemChance {
+impl Chance for SystemRng {
     fn number(&self) -> u64 {
         rand::random()
     }
@@ -191,9 +195,9 @@ impl Threads for SystemThreads {
 }
 
 #[cfg(any(test, feature = "sim"))]
-use by_hand::OneThread;
+use by_hand::InlineThreads;
 #[cfg(any(test, feature = "sim"))]
-pub(crate) use by_hand::{HandClock, Seeded};
+pub(crate) use by_hand::{ManualClock, SeededRng};
 
 #[cfg(any(test, feature = "sim"))]
 mod by_hand {
@@ -205,9 +209,9 @@ mod by_hand {
 
     /// Runs work inline on the calling thread, so that results do not depend on thread scheduling.
     #[derive(Debug)]
-    pub(super) struct OneThread;
+    pub(super) struct InlineThreads;
 
-    impl Threads for OneThread {
+    impl Threads for InlineThreads {
         fn begin(&self, work: Work) {
             work();
         }
@@ -215,16 +219,16 @@ mod by_hand {
 
     /// The same numbers for the same seed (splitmix64).
     #[derive(Debug)]
-    pub(crate) struct Seeded(AtomicU64);
+    pub(crate) struct SeededRng(AtomicU64);
 
-    impl Seeded {
+    impl SeededRng {
         /// Begins with `seed`.
         pub(crate) fn new(seed: u64) -> Self {
             Self(AtomicU64::new(seed))
         }
     }
 
-    impl Chance for Seeded {
+    impl Chance for SeededRng {
         fn number(&self) -> u64 {
             let mut z = self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::SeqCst);
             z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -234,23 +238,23 @@ mod by_hand {
     }
 
     #[derive(Debug, Clone, Copy, PartialEq)]
-    struct Hands {
+    struct ManualTime {
         wall: SystemTime,
         passed: Duration,
     }
 
     /// A clock that stands until a test turns it. Clones are the same clock.
     #[derive(Debug, Clone)]
-    pub(crate) struct HandClock {
-        hands: Arc<watch::Sender<Hands>>,
+    pub(crate) struct ManualClock {
+        hands: Arc<watch::Sender<ManualTime>>,
         base: Instant,
     }
 
-    impl HandClock {
+    impl ManualClock {
         /// Stands at so many nanoseconds since the epoch.
         #[expect(clippy::disallowed_methods, reason = "no moment is made from nothing; only what passes since is told")]
-        pub(crate) fn at(time_ns: u64) -> Self {
-            let hands = Hands { wall: UNIX_EPOCH + Duration::from_nanos(time_ns), passed: Duration::ZERO };
+        pub(crate) fn starting_at(time_ns: u64) -> Self {
+            let hands = ManualTime { wall: UNIX_EPOCH + Duration::from_nanos(time_ns), passed: Duration::ZERO };
             Self { hands: Arc::new(watch::Sender::new(hands)), base: Instant::now() }
         }
 
@@ -267,7 +271,7 @@ mod by_hand {
             self.hands.send_modify(|hands| hands.wall = wall);
         }
 
-        fn until(&self, reached: impl FnMut(&Hands) -> bool + Send + 'static) -> BoxFuture<'static, ()> {
+        fn wait_until(&self, reached: impl FnMut(&ManualTime) -> bool + Send + 'static) -> BoxFuture<'static, ()> {
             let mut hands = self.hands.subscribe();
             let clock = self.hands.clone();
             Box::pin(async move {
@@ -278,7 +282,7 @@ mod by_hand {
         }
     }
 
-    impl Clock for HandClock {
+    impl Clock for ManualClock {
         fn now(&self) -> SystemTime {
             self.hands.borrow().wall
         }
@@ -289,11 +293,11 @@ mod by_hand {
 
         fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
             let until = self.hands.borrow().passed.saturating_add(duration);
-            self.until(move |hands| hands.passed >= until)
+            self.wait_until(move |hands| hands.passed >= until)
         }
 
         fn sleep_until(&self, time: SystemTime) -> BoxFuture<'static, ()> {
-            self.until(move |hands| hands.wall >= time)
+            self.wait_until(move |hands| hands.wall >= time)
         }
     }
 }
@@ -306,7 +310,7 @@ mod tests {
 
     #[test]
     fn a_clock_that_is_turned_by_hand_wakes_who_sleeps() {
-        let clock = HandClock::at(1_000_000_000);
+        let clock = ManualClock::starting_at(1_000_000_000);
         let (mut passing, mut wall) =
             (clock.sleep(Duration::from_secs(5)), clock.sleep_until(UNIX_EPOCH + Duration::from_secs(5)));
         clock.advance(Duration::from_secs(3));
@@ -322,15 +326,15 @@ mod tests {
 
     #[test]
     fn what_takes_longer_than_it_may_is_dropped() {
-        let hands = HandClock::at(1_000_000_000);
+        let hands = ManualClock::starting_at(1_000_000_000);
         let clock: Arc<dyn Clock> = Arc::new(hands.clone());
         let (sender, receiver) = tokio::sync::oneshot::channel::<u32>();
-        let mut late = Box::pin(clock.limit(Duration::from_secs(5), receiver));
+        let mut late = Box::pin(clock.timeout(Duration::from_secs(5), receiver));
         assert!((&mut late).now_or_never().is_none());
         hands.advance(Duration::from_secs(5));
         assert_eq!(late.now_or_never(), Some(Err(Elapsed)));
         assert!(sender.is_closed());
-        let mut done = Box::pin(clock.limit(Duration::from_secs(5), async { 7 }));
+        let mut done = Box::pin(clock.timeout(Duration::from_secs(5), async { 7 }));
         hands.advance(Duration::from_secs(9));
         assert_eq!((&mut done).now_or_never(), Some(Ok(7)), "done, though nobody looked");
     }
@@ -338,12 +342,12 @@ mod tests {
     #[tokio::test]
     async fn the_systems_clock_wakes_at_once_where_the_time_has_come() {
         SystemClock.sleep_until(SystemTime::now() - Duration::from_secs(1)).await;
-        assert!(SystemClock.sleep_until(SystemTime::now() + WALL_STEP).now_or_never().is_none());
+        assert!(SystemClock.sleep_until(SystemTime::now() + WALL_CLOCK_POLL_INTERVAL).now_or_never().is_none());
     }
 
     #[test]
     fn values_stay_within_their_range() {
-        let system = SystemChance;
+        let system = SystemRng;
         assert!((0..1000).map(|_| system.within(0.9..1.1)).all(|value| (0.9..1.1).contains(&value)));
         assert_ne!(system.id(), system.id());
     }

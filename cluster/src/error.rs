@@ -101,7 +101,7 @@ impl From<Status> for Error {
 }
 
 /// What a node is told that was removed.
-pub(crate) fn was_removed(node_id: &str) -> String {
+pub(crate) fn node_removed_message(node_id: &str) -> String {
     format!(
         "node {node_id} was removed from the swarm: run \"skep swarm leave --force\" there, and join it again if it is to come \
          back"

@@ -57,7 +57,7 @@ pub struct NodeNetwork {
 
 /// How far a node's networks are made as described.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Configured {
+pub struct NetworkConfigResult {
     /// The networks that are not there, by id, and why: they are tried again. All others are there, or never will be,
     /// which a task is told when it wants to join.
     pub missing: BTreeMap<NetworkId, String>,
@@ -67,9 +67,13 @@ pub struct Configured {
     pub changes: usize,
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `NetworkConfigResult`")]
+pub type Configured = NetworkConfigResult;
+
 /// The observed state of a task's container.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Observed {
+pub struct ContainerObservation {
     /// The container exists.
     pub exists: bool,
     /// Its process runs.
@@ -93,6 +97,10 @@ pub struct Observed {
     /// Its `post_start` hooks have not run yet, or have failed.
     pub hooks_left: bool,
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `ContainerObservation`")]
+pub type Observed = ContainerObservation;
 
 /// What a task's container uses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -125,7 +133,7 @@ impl Usage {
     }
 
     /// What two use together.
-    pub(crate) fn and(&self, other: &Self) -> Self {
+    pub(crate) fn plus(&self, other: &Self) -> Self {
         Self {
             cpu_ns: self.cpu_ns.saturating_add(other.cpu_ns),
             memory_bytes: self.memory_bytes.saturating_add(other.memory_bytes),
@@ -144,7 +152,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// The opened target of a tunnel in a container. Dropping it closes the stream and hangs up on a process that was
 /// started for it.
-pub struct Opened {
+pub struct OpenedTunnel {
     /// What is sent there and comes from there.
     pub stream: Box<dyn Duplex>,
     /// The program at its end, where there is one.
@@ -157,6 +165,10 @@ pub struct Opened {
     pub warnings: Vec<String>,
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `OpenedTunnel`")]
+pub type Opened = OpenedTunnel;
+
 /// A process in a container with a client attached.
 #[async_trait]
 pub trait Attended: Send + Sync {
@@ -167,12 +179,16 @@ pub trait Attended: Send + Sync {
 /// Why something in a container cannot be opened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub struct CannotOpen {
+pub struct TunnelOpenError {
     /// In docker's words.
     pub message: String,
     /// Docker's exit code.
     pub exit_code: i32,
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `TunnelOpenError`")]
+pub type CannotOpen = TunnelOpenError;
 
 /// One machine, as the agent uses it.
 #[async_trait]
@@ -184,7 +200,7 @@ pub trait Executor: Send + Sync + 'static {
     /// is called with the same once more, and is to put right what others have changed.
     ///
     /// A network that cannot be made stops no other: it is told in the result. An error concerns all of them.
-    async fn configure_network(&self, network: &NodeNetwork) -> Result<Configured, ExecutorError>;
+    async fn configure_network(&self, network: &NodeNetwork) -> Result<NetworkConfigResult, ExecutorError>;
 
     /// What is in the way of the swarm's networks here. It may change at any time, and is told with the next heartbeat.
     async fn network_report(&self) -> NetworkReport {
@@ -271,7 +287,7 @@ pub trait Controller: Send + Sync {
     async fn refresh(&self, blobs: &[Arc<AssignedBlob>]) -> Result<(), ExecutorError>;
 
     /// How the container stands now.
-    async fn observe(&self) -> Result<Observed, ExecutorError>;
+    async fn observe(&self) -> Result<ContainerObservation, ExecutorError>;
 
     /// How many connections others have to the container's servers; 0 if it does not run.
     async fn connections(&self) -> Result<usize, ExecutorError> {
@@ -294,7 +310,7 @@ pub trait Controller: Send + Sync {
     async fn remove(&self) -> Result<(), ExecutorError>;
 
     /// Opens a tunnel target in the running container for a client at a manager.
-    async fn open(&self, end: &TunnelEnd) -> Result<Opened, CannotOpen>;
+    async fn open(&self, end: &TunnelEnd) -> Result<OpenedTunnel, TunnelOpenError>;
 
     /// The container's output, oldest first.
     fn logs(&self, options: &LogOptions) -> BoxStream<'static, Result<LogLine, ExecutorError>>;

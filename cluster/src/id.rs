@@ -15,11 +15,11 @@ pub(crate) fn from_numbers(mut number: impl FnMut() -> u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::{Chance, SystemChance};
+    use crate::env::{Chance, SystemRng};
 
     #[test]
     fn ids_are_25_base36_characters_and_differ() {
-        let (a, b) = (SystemChance.id(), SystemChance.id());
+        let (a, b) = (SystemRng.id(), SystemRng.id());
         assert_eq!(a.len(), 25);
         assert!(a.bytes().all(|c| ALPHABET.contains(&c)));
         assert_ne!(a, b);

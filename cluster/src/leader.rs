@@ -5,32 +5,32 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use crate::allocator::Allocator;
-use crate::ca::Succession;
-use crate::env::Surroundings;
+use crate::ca::RootRotationReconciler;
+use crate::env::AgentEnv;
 use crate::orchestrator::{Orchestrator, Reaper};
-use crate::reconciler::{Pace, run_brain};
-use crate::scheduler::{Hearsay, Rebalancer, Scheduler};
-use crate::store::{Store, Turn};
+use crate::reconciler::{ReconcileTiming, run_reconciler};
+use crate::scheduler::{HintSource, Rebalancer, Scheduler};
+use crate::store::{AllocationLock, Store};
 use crate::timing::Timing;
 
 /// Runs the reconcilers until `cancel`; returns when all have stopped. `turn` is shared with the control API, `hearsay`
 /// with the services that receive the nodes' reports.
 pub(crate) async fn run_leader(
     store: Arc<dyn Store>,
-    turn: Turn,
-    hearsay: Hearsay,
+    turn: AllocationLock,
+    hearsay: HintSource,
     timing: Timing,
-    surroundings: Surroundings,
+    surroundings: AgentEnv,
     cancel: CancellationToken,
 ) {
-    let pace = Pace::default();
+    let pace = ReconcileTiming::default();
     let orchestrator = Orchestrator::new(timing, surroundings.clock.now_ns());
     tokio::join!(
-        run_brain(orchestrator, store.clone(), surroundings.clone(), pace, cancel.clone()),
-        run_brain(Allocator::new(turn), store.clone(), surroundings.clone(), pace, cancel.clone()),
-        run_brain(Scheduler::hearing(hearsay), store.clone(), surroundings.clone(), pace, cancel.clone()),
-        run_brain(Rebalancer, store.clone(), surroundings.clone(), pace, cancel.clone()),
-        run_brain(Reaper::default(), store.clone(), surroundings.clone(), pace, cancel.clone()),
-        run_brain(Succession, store.clone(), surroundings.clone(), pace, cancel.clone()),
+        run_reconciler(orchestrator, store.clone(), surroundings.clone(), pace, cancel.clone()),
+        run_reconciler(Allocator::new(turn), store.clone(), surroundings.clone(), pace, cancel.clone()),
+        run_reconciler(Scheduler::with_hints(hearsay), store.clone(), surroundings.clone(), pace, cancel.clone()),
+        run_reconciler(Rebalancer, store.clone(), surroundings.clone(), pace, cancel.clone()),
+        run_reconciler(Reaper::default(), store.clone(), surroundings.clone(), pace, cancel.clone()),
+        run_reconciler(RootRotationReconciler, store.clone(), surroundings.clone(), pace, cancel.clone()),
     );
 }

@@ -52,7 +52,7 @@ pub mod measures {
     pub use crate::metrics::*;
 }
 
-/// The earlier name of [`env`].
+/// The earlier name of [`env`](mod@env).
 #[deprecated(since = "0.2.0", note = "use `env`")]
 pub mod surroundings {
     pub use crate::env::*;

@@ -16,9 +16,9 @@ use crate::executor::Usage;
 
 /// A label with its value.
 type Label = [(&'static str, String); 1];
-type Whole = Gauge<u64, AtomicU64>;
+type IntGauge = Gauge<u64, AtomicU64>;
 /// One of the numbers that are told of a service.
-type Part = fn(&ServiceUsage) -> u64;
+type UsageGetter = fn(&ServiceUsage) -> u64;
 
 /// Histogram bucket bounds, in seconds.
 const LATENCIES: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
@@ -34,7 +34,7 @@ pub(crate) struct ServiceUsage {
 
 /// The agent's metrics. Clones share the same values.
 #[derive(Debug, Clone)]
-pub struct Measures {
+pub struct AgentMetrics {
     decisions: Family<Label, Histogram>,
     commits: Histogram,
     networks: Histogram,
@@ -43,12 +43,16 @@ pub struct Measures {
     containers: Option<Arc<Mutex<BTreeMap<String, ServiceUsage>>>>,
 }
 
-impl Default for Measures {
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `AgentMetrics`")]
+pub type Measures = AgentMetrics;
+
+impl Default for AgentMetrics {
     fn default() -> Self {
         Self {
-            decisions: Family::new_with_constructor(latencies as fn() -> Histogram),
-            commits: latencies(),
-            networks: latencies(),
+            decisions: Family::new_with_constructor(latency_histogram as fn() -> Histogram),
+            commits: latency_histogram(),
+            networks: latency_histogram(),
             drift: Counter::default(),
             containers: None,
         }
@@ -56,28 +60,28 @@ impl Default for Measures {
 }
 
 /// How long something takes.
-fn latencies() -> Histogram {
+fn latency_histogram() -> Histogram {
     Histogram::new(LATENCIES)
 }
 
-impl Measures {
+impl AgentMetrics {
     /// Metrics for an agent that is scraped: container usage is collected too.
     pub fn scraped() -> Self {
         Self { containers: Some(Arc::default()), ..Self::default() }
     }
 
     /// Records how long a reconciler took to decide.
-    pub(crate) fn decided(&self, brain: &str, took: Duration) {
+    pub(crate) fn observe_decision(&self, brain: &str, took: Duration) {
         self.decisions.get_or_create(&[("brain", brain.to_owned())]).observe(took.as_secs_f64());
     }
 
     /// A transaction was committed, and is applied here.
-    pub(crate) fn committed(&self, took: Duration) {
+    pub(crate) fn observe_commit(&self, took: Duration) {
         self.commits.observe(took.as_secs_f64());
     }
 
     /// Records that the node's networks were applied or checked; `drift` is the number of outside changes repaired.
-    pub(crate) fn networks_made(&self, took: Duration, drift: usize) {
+    pub(crate) fn observe_network_apply(&self, took: Duration, drift: usize) {
         self.networks.observe(took.as_secs_f64());
         self.drift.inc_by(drift as u64);
     }
@@ -111,11 +115,11 @@ impl Measures {
 }
 
 fn register_services(services: &BTreeMap<String, ServiceUsage>, registry: &mut Registry) {
-    let of = |value: Part| services.iter().map(move |(name, usage)| (name.clone(), value(usage)));
+    let of = |value: UsageGetter| services.iter().map(move |(name, usage)| (name.clone(), value(usage)));
     let running = "Containers of a service that run on this node";
-    gauges(registry, ("skep_service_containers", running), "service", of(|usage| usage.containers));
+    register_gauges(registry, ("skep_service_containers", running), "service", of(|usage| usage.containers));
     let memory = "Memory that the containers of a service use on this node";
-    gauges(registry, ("skep_service_memory_bytes", memory), "service", of(|usage| usage.used.memory_bytes));
+    register_gauges(registry, ("skep_service_memory_bytes", memory), "service", of(|usage| usage.used.memory_bytes));
     let processors = Family::<Label, Counter<f64, AtomicU64>>::default();
     for (name, usage) in services {
         let seconds = Duration::from_nanos(usage.used.cpu_ns).as_secs_f64();
@@ -123,7 +127,7 @@ fn register_services(services: &BTreeMap<String, ServiceUsage>, registry: &mut R
     }
     let help = "CPU time used by a service's containers on this node";
     registry.register("skep_service_cpu_seconds", help, processors);
-    let counted: [(&str, &str, Part); 4] = [
+    let counted: [(&str, &str, UsageGetter); 4] = [
         (
             "skep_service_network_receive_bytes",
             "Network bytes received by a service's containers on this node",
@@ -149,20 +153,20 @@ fn register_services(services: &BTreeMap<String, ServiceUsage>, registry: &mut R
 }
 
 /// Registers a gauge; `what` is its name and help text.
-pub(crate) fn gauge(registry: &mut Registry, what: (&str, &str), value: u64) {
-    let gauge = Whole::default();
+pub(crate) fn register_gauge(registry: &mut Registry, what: (&str, &str), value: u64) {
+    let gauge = IntGauge::default();
     gauge.set(value);
     registry.register(what.0, what.1, gauge);
 }
 
 /// Registers a gauge with one value for each value of a label.
-pub(crate) fn gauges(
+pub(crate) fn register_gauges(
     registry: &mut Registry,
     what: (&str, &str),
     label: &'static str,
     values: impl Iterator<Item = (String, u64)>,
 ) {
-    let family = Family::<Label, Whole>::default();
+    let family = Family::<Label, IntGauge>::default();
     for (name, value) in values {
         family.get_or_create(&[(label, name)]).set(value);
     }
@@ -177,10 +181,10 @@ mod tests {
 
     #[test]
     fn who_scrapes_reads_what_was_counted() {
-        let measures = Measures::scraped();
-        measures.decided("scheduler", Duration::from_millis(20));
-        measures.committed(Duration::from_millis(2));
-        measures.networks_made(Duration::from_millis(7), 3);
+        let measures = AgentMetrics::scraped();
+        measures.observe_decision("scheduler", Duration::from_millis(20));
+        measures.observe_commit(Duration::from_millis(2));
+        measures.observe_network_apply(Duration::from_millis(7), 3);
         let used = Usage { cpu_ns: 1_500_000_000, memory_bytes: 4096, sent_bytes: 7, ..Usage::default() };
         measures.set_containers([("web".to_owned(), ServiceUsage { containers: 2, used })].into());
         let (mut registry, mut text) = (Registry::default(), String::new());
@@ -204,7 +208,7 @@ mod tests {
 
     #[test]
     fn what_containers_use_is_counted_for_who_asks() {
-        let measures = Measures::default();
+        let measures = AgentMetrics::default();
         measures.set_containers([("web".to_owned(), ServiceUsage::default())].into());
         let (mut registry, mut text) = (Registry::default(), String::new());
         measures.register(&mut registry);

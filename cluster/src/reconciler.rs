@@ -1,11 +1,11 @@
 //! The reconciler trait, and the control loop that runs each reconciler on the leader.
 //!
-//! A [`Brain`] only computes changes from a [`View`] and a time. [`run_brain`] does the rest: it waits for a commit (or
+//! A [`Reconciler`] only computes changes from a [`View`] and a time. [`run_reconciler`] does the rest: it waits for a commit (or
 //! for the time that the reconciler requested), debounces, calls the reconciler and proposes its changes. The first
 //! commits after a pause, or after a service change, skip the debounce because a user is waiting for them. After a
 //! conflict it calls the reconciler again with the newest view, so a reconciler need not know about other writers.
 //!
-//! A reconciler may cache which objects need no attention until they change ([`crate::store::Reader`]). **Invariant:**
+//! A reconciler may cache which objects need no attention until they change ([`crate::store::ChangeReader`]). **Invariant:**
 //! no cached state affects its decisions: a new leader's reconciler, which starts empty, decides the same.
 
 use std::sync::Arc;
@@ -16,16 +16,18 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::api::{self, Object, StoreAction, StoreTransaction, object, store_action};
-use crate::env::{Clock, Surroundings};
+use crate::env::{AgentEnv, Clock};
 use crate::error::chain;
-use crate::store::{Haste, Packed, ProposeError, Store, TRANSACTION_ACTIONS_MAX, Turn, View, packed};
+use crate::store::{
+    AllocationLock, DebounceBypass, ProposeError, Store, TRANSACTION_ACTIONS_MAX, TransactionBatch, View, batch_units,
+};
 
 /// A wall clock that gains this much between two decisions has been set.
-const CLOCK_SET: Duration = Duration::from_secs(1);
+const CLOCK_JUMP_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// How often per debounce period to check for another commit, so that thousands of commits a second do not each wake
 /// the loop.
-const LOOKS: u32 = 5;
+const POLLS_PER_DEBOUNCE: u32 = 5;
 
 /// Source of ids for new objects; random in production, counted under test.
 pub(crate) type IdSource<'a> = &'a mut dyn FnMut() -> String;
@@ -58,7 +60,7 @@ impl Decision {
 }
 
 /// Reconciles one aspect of the swarm.
-pub(crate) trait Brain: Send + 'static {
+pub(crate) trait Reconciler: Send + 'static {
     /// For the log.
     fn name(&self) -> &'static str;
 
@@ -69,14 +71,14 @@ pub(crate) trait Brain: Send + 'static {
     fn clock_was_set(&mut self, _now_ns: i64) {}
 
     /// A lock held from deciding until the decision is committed, if others allocate the same resources.
-    fn turn(&self) -> Option<&Turn> {
+    fn turn(&self) -> Option<&AllocationLock> {
         None
     }
 }
 
-/// Timing of [`run_brain`].
+/// Timing of [`run_reconciler`].
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Pace {
+pub(crate) struct ReconcileTiming {
     /// Quiet time after a commit before deciding.
     pub debounce: Duration,
     /// Decide at the latest so long after the first commit.
@@ -91,7 +93,7 @@ pub(crate) struct Pace {
     pub retry: Duration,
 }
 
-impl Default for Pace {
+impl Default for ReconcileTiming {
     fn default() -> Self {
         Self {
             debounce: Duration::from_millis(50),
@@ -105,11 +107,11 @@ impl Default for Pace {
 }
 
 /// Runs the reconciler until `cancel` fires (when this manager loses leadership) or the store stops.
-pub(crate) async fn run_brain(
-    brain: impl Brain,
+pub(crate) async fn run_reconciler(
+    brain: impl Reconciler,
     store: Arc<dyn Store>,
-    surroundings: Surroundings,
-    pace: Pace,
+    surroundings: AgentEnv,
+    pace: ReconcileTiming,
     cancel: CancellationToken,
 ) {
     let span = tracing::info_span!("brain", brain.name = brain.name());
@@ -117,17 +119,17 @@ pub(crate) async fn run_brain(
 }
 
 async fn turn(
-    mut brain: impl Brain,
+    mut brain: impl Reconciler,
     store: Arc<dyn Store>,
-    surroundings: Surroundings,
-    pace: Pace,
+    surroundings: AgentEnv,
+    pace: ReconcileTiming,
     cancel: CancellationToken,
 ) {
-    let Surroundings { clock, chance, measures, .. } = &surroundings;
+    let AgentEnv { clock, chance, measures, .. } = &surroundings;
     let mut watch = store.watch();
     let mut last = (clock.instant(), clock.now_ns());
     let mut pack = TRANSACTION_ACTIONS_MAX;
-    let mut haste = Haste::new(pace.at_once);
+    let mut haste = DebounceBypass::new(pace.at_once);
     loop {
         let turn = match brain.turn() {
             Some(turn) => Some(turn.clone().lock_owned().await),
@@ -135,21 +137,21 @@ async fn turn(
         };
         watch.mark_unchanged();
         let (view, begun, now_ns) = (store.view(), clock.instant(), clock.now_ns());
-        let passed = begun.saturating_duration_since(last.0) + CLOCK_SET;
+        let passed = begun.saturating_duration_since(last.0) + CLOCK_JUMP_THRESHOLD;
         if now_ns.saturating_sub(last.1) > nanoseconds(passed) {
             tracing::warn!("the system clock jumped forward, or the host was suspended");
             brain.clock_was_set(now_ns);
         }
         last = (begun, now_ns);
         let chance = chance.clone();
-        let decided = surroundings.aside(move || (brain.decide(&view, now_ns, &mut || chance.id()), brain));
+        let decided = surroundings.run_blocking(move || (brain.decide(&view, now_ns, &mut || chance.id()), brain));
         let Ok((decision, returned)) = decided.await else { return };
         brain = returned;
         let took = clock.instant().saturating_duration_since(begun);
-        measures.decided(brain.name(), took);
+        measures.observe_decision(brain.name(), took);
         if took >= pace.debounce {
             // In a large swarm a decision costs more than the wait.
-            haste.give_up();
+            haste.exhaust();
         }
         let wake_at = decision.wake_at;
         // Cancel safe: the next leader waits for proposals in flight.
@@ -159,8 +161,8 @@ async fn turn(
         };
         drop(turn);
         match outcome {
-            Outcome::Done => pack = TRANSACTION_ACTIONS_MAX,
-            Outcome::Smaller => {
+            CommitOutcome::Done => pack = TRANSACTION_ACTIONS_MAX,
+            CommitOutcome::Smaller => {
                 // Smaller transactions meet fewer concurrent writers, and fit in the end, so that this ends.
                 pack = (pack / 2).max(1);
                 tokio::select! {
@@ -168,13 +170,13 @@ async fn turn(
                     () = clock.sleep(pace.again) => continue,
                 }
             }
-            Outcome::Retry => {
+            CommitOutcome::Retry => {
                 tokio::select! {
                     () = cancel.cancelled() => return,
                     () = clock.sleep(pace.retry) => continue,
                 }
             }
-            Outcome::Stop => return,
+            CommitOutcome::Stop => return,
         }
         let quiet_since = clock.instant();
         let timer = wake_at.map(|at| UNIX_EPOCH + Duration::from_nanos(at.max(0).unsigned_abs()));
@@ -187,24 +189,29 @@ async fn turn(
             () = clock.sleep(wait.unwrap_or_default()), if wait.is_some() => continue,
         }
         let has_paused = clock.instant().saturating_duration_since(quiet_since) >= pace.pause;
-        if !haste.takes(&watch.borrow(), clock.instant(), has_paused) {
+        if !haste.try_take(&watch.borrow(), clock.instant(), has_paused) {
             // Cancel safe: both arms only wait.
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return,
-                () = settle(&mut watch, &mut haste, clock.as_ref(), pace) => {}
+                () = debounce(&mut watch, &mut haste, clock.as_ref(), pace) => {}
             }
         }
     }
 }
 
 /// Waits until commits pause, or something is urgent.
-async fn settle(watch: &mut tokio::sync::watch::Receiver<Arc<View>>, haste: &mut Haste, clock: &dyn Clock, pace: Pace) {
+async fn debounce(
+    watch: &mut tokio::sync::watch::Receiver<Arc<View>>,
+    haste: &mut DebounceBypass,
+    clock: &dyn Clock,
+    pace: ReconcileTiming,
+) {
     let latest = clock.instant() + pace.debounce_max;
     loop {
         let quiet = pace.debounce.min(latest.saturating_duration_since(clock.instant()));
         let next = async {
-            clock.sleep(pace.debounce / LOOKS).await;
+            clock.sleep(pace.debounce / POLLS_PER_DEBOUNCE).await;
             watch.changed().await
         };
         tokio::select! {
@@ -213,13 +220,13 @@ async fn settle(watch: &mut tokio::sync::watch::Receiver<Arc<View>>, haste: &mut
             // The caller finds the store gone, too.
             changed = next => if changed.is_err() { return },
         }
-        if haste.arises(&watch.borrow(), clock.instant()) {
+        if haste.poll_urgent(&watch.borrow(), clock.instant()) {
             return;
         }
     }
 }
 
-enum Outcome {
+enum CommitOutcome {
     Done,
     /// Retry with smaller transactions.
     Smaller,
@@ -241,7 +248,7 @@ fn tasks_in(actions: &[StoreAction]) -> Vec<(String, api::TaskState)> {
 }
 
 /// Resubmits until the outcome is known: deciding again before that could get both decisions applied.
-async fn settled(
+async fn submit_until_resolved(
     store: &dyn Store,
     transaction: StoreTransaction,
     clock: &dyn Clock,
@@ -256,12 +263,18 @@ async fn settled(
     }
 }
 
-async fn commit(store: &dyn Store, decision: Decision, pack: usize, given: &Surroundings, pace: Pace) -> Outcome {
-    for Packed { actions, units } in packed(decision.changes, pack) {
+async fn commit(
+    store: &dyn Store,
+    decision: Decision,
+    pack: usize,
+    given: &AgentEnv,
+    pace: ReconcileTiming,
+) -> CommitOutcome {
+    for TransactionBatch { actions, units } in batch_units(decision.changes, pack) {
         let count = actions.len();
         let tasks = if tracing::enabled!(tracing::Level::DEBUG) { tasks_in(&actions) } else { Vec::new() };
         let transaction = StoreTransaction { actions, request_id: given.chance.id(), ..StoreTransaction::default() };
-        match settled(store, transaction, given.clock.as_ref(), pace.retry).await {
+        match submit_until_resolved(store, transaction, given.clock.as_ref(), pace.retry).await {
             Ok(version) => {
                 tracing::debug!(count, version, "committed");
                 for (id, state) in tasks {
@@ -271,24 +284,24 @@ async fn commit(store: &dyn Store, decision: Decision, pack: usize, given: &Surr
             }
             Err(ProposeError::Conflict(error)) => {
                 tracing::debug!(error = chain(&error), "deciding again");
-                return Outcome::Smaller;
+                return CommitOutcome::Smaller;
             }
-            Err(ProposeError::TooLarge { .. } | ProposeError::NotYet(_)) if units > 1 => return Outcome::Smaller,
+            Err(ProposeError::TooLarge { .. } | ProposeError::NotYet(_)) if units > 1 => return CommitOutcome::Smaller,
             // Nothing that is decided here will make it fit, and the others must not wait for it.
             Err(error @ (ProposeError::TooLarge { .. } | ProposeError::NotYet(_))) => {
                 tracing::error!(count, error = chain(&error), "dropped a decision that cannot be committed");
             }
             Err(error @ (ProposeError::NoQuorum | ProposeError::NotLeader { .. } | ProposeError::Full(_))) => {
                 tracing::warn!(error = chain(&error), "decision not committed");
-                return Outcome::Retry;
+                return CommitOutcome::Retry;
             }
             Err(error @ ProposeError::Stopped(_)) => {
                 tracing::info!(error = chain(&error), "stopping");
-                return Outcome::Stop;
+                return CommitOutcome::Stop;
             }
         }
     }
-    Outcome::Done
+    CommitOutcome::Done
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use prost::Message;
 
 use super::*;
-use crate::env::{HandClock, SystemChance};
+use crate::env::{ManualClock, SystemRng};
 use crate::model::Node;
 use crate::store::{MemoryStore, create, update};
 
@@ -39,9 +39,9 @@ async fn what_does_not_fit_is_divided_and_what_never_will_holds_up_nobody() {
         let node = Node { id: id.into(), ..Node::default() };
         store.0.propose(vec![create(node)]).await.unwrap();
     }
-    let pace = Pace { debounce: Duration::from_millis(1), ..Pace::default() };
+    let pace = ReconcileTiming { debounce: Duration::from_millis(1), ..ReconcileTiming::default() };
     let cancel = CancellationToken::new();
-    let running = tokio::spawn(run_brain(Counter, store.clone(), Surroundings::system(), pace, cancel.clone()));
+    let running = tokio::spawn(run_reconciler(Counter, store.clone(), AgentEnv::system(), pace, cancel.clone()));
     let mut watch = store.watch();
     let others = |view: &Arc<View>| view.nodes().values().skip(1).all(|n| n.data_path_addr.len() == 3);
     tokio::time::timeout(Duration::from_secs(20), watch.wait_for(others)).await.unwrap().unwrap();
@@ -52,7 +52,7 @@ async fn what_does_not_fit_is_divided_and_what_never_will_holds_up_nobody() {
 
 struct Counter;
 
-impl Brain for Counter {
+impl Reconciler for Counter {
     fn name(&self) -> &'static str {
         "counter"
     }
@@ -71,10 +71,10 @@ impl Brain for Counter {
 #[tokio::test]
 async fn the_loop_decides_until_nothing_is_left_in_spite_of_conflicts() {
     let store = Arc::new(MemoryStore::new());
-    let pace = Pace { debounce: Duration::from_millis(1), ..Pace::default() };
+    let pace = ReconcileTiming { debounce: Duration::from_millis(1), ..ReconcileTiming::default() };
     let cancel = CancellationToken::new();
     let loops: Vec<_> = (0..2)
-        .map(|_| tokio::spawn(run_brain(Counter, store.clone(), Surroundings::system(), pace, cancel.clone())))
+        .map(|_| tokio::spawn(run_reconciler(Counter, store.clone(), AgentEnv::system(), pace, cancel.clone())))
         .collect();
     for id in ["a", "b", "c"] {
         store.propose(vec![create(Node { id: id.into(), ..Node::default() })]).await.unwrap();
@@ -124,7 +124,7 @@ struct Alarm(Arc<AtomicUsize>);
 
 const DUE_NS: i64 = 1_010_000_000_000;
 
-impl Brain for Alarm {
+impl Reconciler for Alarm {
     fn name(&self) -> &'static str {
         "alarm"
     }
@@ -145,7 +145,7 @@ impl Brain for Alarm {
 
 /// The loop in the test's own thread, and what turns it.
 struct ByHand {
-    clock: HandClock,
+    clock: ManualClock,
     store: Arc<Watched>,
     decisions: Arc<AtomicUsize>,
     cancel: CancellationToken,
@@ -154,15 +154,15 @@ struct ByHand {
 
 impl ByHand {
     async fn start() -> Self {
-        Self::start_with(Pace { at_once: 0, ..Pace::default() }).await
+        Self::start_with(ReconcileTiming { at_once: 0, ..ReconcileTiming::default() }).await
     }
 
-    async fn start_with(pace: Pace) -> Self {
-        let clock = HandClock::at(1_000_000_000_000);
+    async fn start_with(pace: ReconcileTiming) -> Self {
+        let clock = ManualClock::starting_at(1_000_000_000_000);
         let (store, decisions) = (Arc::new(Watched::default()), Arc::new(AtomicUsize::new(0)));
-        let surroundings = Surroundings::simulated(Arc::new(clock.clone()), Arc::new(SystemChance));
+        let surroundings = AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng));
         let cancel = CancellationToken::new();
-        let running = run_brain(Alarm(decisions.clone()), store.clone(), surroundings, pace, cancel.clone());
+        let running = run_reconciler(Alarm(decisions.clone()), store.clone(), surroundings, pace, cancel.clone());
         let new = Self { clock, store, decisions, cancel, running: tokio::spawn(running) };
         new.come_to_rest().await;
         new
@@ -231,7 +231,7 @@ async fn commits_settle_before_a_decision_and_hold_it_up_no_longer_than_a_second
 
 #[tokio::test]
 async fn the_first_changes_after_a_pause_are_decided_at_once() {
-    let world = ByHand::start_with(Pace { at_once: 2, ..Pace::default() }).await;
+    let world = ByHand::start_with(ReconcileTiming { at_once: 2, ..ReconcileTiming::default() }).await;
     for (index, decisions) in [2, 3, 3, 3].into_iter().enumerate() {
         world.add_node(&index.to_string()).await;
         assert_eq!(world.decisions(), decisions, "after change {index}");
@@ -246,7 +246,7 @@ async fn the_first_changes_after_a_pause_are_decided_at_once() {
 
 #[tokio::test]
 async fn what_follows_from_a_change_of_a_service_is_decided_at_once() {
-    let world = ByHand::start_with(Pace { at_once: 2, ..Pace::default() }).await;
+    let world = ByHand::start_with(ReconcileTiming { at_once: 2, ..ReconcileTiming::default() }).await;
     for id in ["a", "b", "c"] {
         world.add_node(id).await;
     }
@@ -292,7 +292,7 @@ async fn a_brain_sleeps_no_longer_for_a_clock_that_was_set_back() {
 /// Counts how often its clock was set.
 struct Sleeper(Arc<AtomicUsize>);
 
-impl Brain for Sleeper {
+impl Reconciler for Sleeper {
     fn name(&self) -> &'static str {
         "sleeper"
     }
@@ -308,11 +308,17 @@ impl Brain for Sleeper {
 
 #[tokio::test]
 async fn a_brain_hears_of_a_clock_that_was_set_forward_before_it_decides() {
-    let (clock, times) = (HandClock::at(1_000_000_000_000), Arc::new(AtomicUsize::new(0)));
-    let surroundings = Surroundings::simulated(Arc::new(clock.clone()), Arc::new(SystemChance));
+    let (clock, times) = (ManualClock::starting_at(1_000_000_000_000), Arc::new(AtomicUsize::new(0)));
+    let surroundings = AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng));
     let cancel = CancellationToken::new();
     let store = Arc::new(MemoryStore::new());
-    let running = tokio::spawn(run_brain(Sleeper(times.clone()), store, surroundings, Pace::default(), cancel.clone()));
+    let running = tokio::spawn(run_reconciler(
+        Sleeper(times.clone()),
+        store,
+        surroundings,
+        ReconcileTiming::default(),
+        cancel.clone(),
+    ));
     let rest = async || {
         for _ in 0..100 {
             tokio::task::yield_now().await;
@@ -332,7 +338,7 @@ async fn a_brain_hears_of_a_clock_that_was_set_forward_before_it_decides() {
 /// Makes a node where there is none.
 struct Maker;
 
-impl Brain for Maker {
+impl Reconciler for Maker {
     fn name(&self) -> &'static str {
         "maker"
     }
@@ -349,11 +355,11 @@ impl Brain for Maker {
 #[tokio::test]
 async fn what_is_committed_later_than_it_is_answered_is_not_made_twice() {
     let store = Arc::new(MemoryStore::new());
-    store.answer_late();
+    store.time_out_next_transaction();
     let pause = Duration::from_millis(1);
-    let pace = Pace { debounce: pause, retry: pause, ..Pace::default() };
+    let pace = ReconcileTiming { debounce: pause, retry: pause, ..ReconcileTiming::default() };
     let cancel = CancellationToken::new();
-    let running = tokio::spawn(run_brain(Maker, store.clone(), Surroundings::system(), pace, cancel.clone()));
+    let running = tokio::spawn(run_reconciler(Maker, store.clone(), AgentEnv::system(), pace, cancel.clone()));
     store.watch().wait_for(|view| !view.nodes().is_empty()).await.unwrap();
     // Long enough for many a decision.
     tokio::time::sleep(pause * 100).await;

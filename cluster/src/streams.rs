@@ -9,16 +9,16 @@ use tokio::task::JoinSet;
 use crate::env::Clock;
 
 /// How long a client gets to receive the reason why its stream ends. A slower one only loses the stream.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 
-/// Running tasks. They are told to end by whatever token they watch; [`Streams::stop`] waits for it.
+/// Running tasks. They are told to end by whatever token they watch; [`StreamTasks::stop`] waits for it.
 #[derive(Debug)]
-pub(crate) struct Streams {
+pub(crate) struct StreamTasks {
     running: Mutex<JoinSet<()>>,
     clock: Arc<dyn Clock>,
 }
 
-impl Streams {
+impl StreamTasks {
     /// None yet.
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
         Self { running: Mutex::default(), clock }
@@ -36,7 +36,7 @@ impl Streams {
     pub(crate) async fn stop(&self) {
         let mut running = std::mem::take(&mut *self.running.lock().unwrap_or_else(PoisonError::into_inner));
         let ended = async { while running.join_next().await.is_some() {} };
-        if self.clock.limit(LAST_WORDS, ended).await.is_err() {
+        if self.clock.timeout(SHUTDOWN_GRACE, ended).await.is_err() {
             running.shutdown().await;
         }
     }
@@ -49,7 +49,7 @@ mod tests {
 
     #[tokio::test]
     async fn nothing_runs_on_when_it_has_stopped() {
-        let streams = Streams::new(Arc::new(SystemClock));
+        let streams = StreamTasks::new(Arc::new(SystemClock));
         let alive = Arc::new(());
         for endless in [false, true] {
             let alive = alive.clone();

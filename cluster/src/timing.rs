@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// Minimum interval between checks by code that watches the store for a rare change. Thousands of commits a second
 /// would otherwise each wake it.
-pub(crate) const LOOKS_APART: Duration = Duration::from_millis(10);
+pub(crate) const STORE_POLL_MIN_INTERVAL: Duration = Duration::from_millis(10);
 
 /// All time limits of the wire and of raft, derived from one factor.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -27,107 +27,107 @@ impl Timing {
     }
 
     /// Time between two heartbeats of the raft leader.
-    pub(crate) fn heartbeat(self) -> Duration {
+    pub(crate) fn heartbeat_interval(self) -> Duration {
         self.scale(400)
     }
 
     /// How long a follower has to answer the leader, which a busy machine or a slow disk needs more of than a network does.
-    pub(crate) fn follower(self) -> Duration {
+    pub(crate) fn follower_timeout(self) -> Duration {
         self.scale(1000)
     }
 
     /// After hearing of a leader, a member votes for no other for this long. It has to be longer than
-    /// [`Timing::follower`], as openraft wants it.
+    /// [`Timing::follower_timeout`], as openraft wants it.
     pub(crate) fn lease(self) -> Duration {
         self.scale(1300)
     }
 
     /// How long a leader may be silent before another is elected. One that is known to be dead is followed when its lease
     /// is over.
-    pub(crate) fn leader_silence(self) -> Duration {
+    pub(crate) fn leader_silence_timeout(self) -> Duration {
         self.scale(3000)
     }
 
     /// A leader that no majority has answered for this long no longer acts as one.
-    pub(crate) fn quorum_lost(self) -> Duration {
+    pub(crate) fn quorum_loss_timeout(self) -> Duration {
         self.scale(5000)
     }
 
     /// How long a write or a consistent read may wait for a majority.
-    pub(crate) fn proposal(self) -> Duration {
+    pub(crate) fn proposal_timeout(self) -> Duration {
         self.scale(5000)
     }
 
     /// How long a request waits for a leader to be elected.
-    pub(crate) fn leader_wait(self) -> Duration {
+    pub(crate) fn leader_wait_timeout(self) -> Duration {
         self.scale(10_000)
     }
 
     /// A connection that has been idle for this long is sent a keepalive ping.
-    pub(crate) fn quiet(self) -> Duration {
+    pub(crate) fn keepalive_interval(self) -> Duration {
         self.scale(1000)
     }
 
     /// A connection that does not answer a keepalive ping within this time is considered dead.
-    pub(crate) fn sign_of_life(self) -> Duration {
+    pub(crate) fn keepalive_timeout(self) -> Duration {
         self.scale(if self.has_large_frames { 20_000 } else { 2500 })
     }
 
     /// How long a node whose session broke has to register again, before its tasks are started elsewhere. Nodes notice
-    /// the loss of the manager that passes their session on up to [`Timing::quiet`] after the leader does.
-    pub(crate) fn return_of_node(self) -> Duration {
+    /// the loss of the manager that passes their session on up to [`Timing::keepalive_interval`] after the leader does.
+    pub(crate) fn node_reconnect_timeout(self) -> Duration {
         self.scale(1500)
     }
 
     /// How long a stopping task waits for a node to stop routing traffic to it. That node may be starting hundreds of
     /// other tasks.
-    pub(crate) fn drained(self) -> Duration {
+    pub(crate) fn drain_timeout(self) -> Duration {
         self.scale(20_000)
     }
 
     /// A node that no leader has answered for this long stops the tasks of which there may be only one.
-    pub(crate) fn single(self) -> Duration {
+    pub(crate) fn self_fence_timeout(self) -> Duration {
         self.scale(15_000)
     }
 
     /// This long after a node is declared down, it has certainly begun to stop its `--single` tasks. It allows for a
     /// last response from a leader that had lost its majority, and for a busy host.
-    pub(crate) fn single_over(self) -> Duration {
-        self.single() + self.quorum_lost() + self.scale(10_000)
+    pub(crate) fn self_fence_deadline(self) -> Duration {
+        self.self_fence_timeout() + self.quorum_loss_timeout() + self.scale(10_000)
     }
 
     /// Limit of a TCP connect and of a TLS handshake.
-    pub(crate) fn connect(self) -> Duration {
+    pub(crate) fn connect_timeout(self) -> Duration {
         self.scale(5000)
     }
 
     /// A port at which a new connection is not answered within this time counts as closed. One lost packet is sent again in it.
-    pub(crate) fn reach(self) -> Duration {
+    pub(crate) fn reachability_timeout(self) -> Duration {
         self.scale(1500)
     }
 
     /// Limit of a small request between nodes.
-    pub(crate) fn request(self) -> Duration {
+    pub(crate) fn request_timeout(self) -> Duration {
         self.scale(10_000)
     }
 
     /// The same for one of so many bytes, on a link that leaves it 200 kbit/s.
-    pub(crate) fn transfer(self, bytes: usize) -> Duration {
-        self.request() + self.scale(bytes as u64 / 25)
+    pub(crate) fn transfer_timeout(self, bytes: usize) -> Duration {
+        self.request_timeout() + self.scale(bytes as u64 / 25)
     }
 
     /// How long a connection without a certificate may last: enough to get one, a leader being elected meanwhile.
-    pub(crate) fn anonymous(self) -> Duration {
+    pub(crate) fn anonymous_connection_timeout(self) -> Duration {
         self.scale(60_000)
     }
 
     /// How long a new manager may take to catch up.
-    pub(crate) fn catch_up(self) -> Duration {
+    pub(crate) fn catch_up_timeout(self) -> Duration {
         self.scale(60_000)
     }
 
     /// How long an agent without a swarm waits to be told to make or join one.
-    pub(crate) fn idle(self) -> Duration {
+    pub(crate) fn idle_exit_timeout(self) -> Duration {
         self.scale(15_000)
     }
 
@@ -137,7 +137,7 @@ impl Timing {
     }
 
     /// What is set elsewhere, scaled.
-    pub(crate) fn stretch(self, duration: Duration) -> Duration {
+    pub(crate) fn scale_duration(self, duration: Duration) -> Duration {
         duration.mul_f64(self.factor)
     }
 
@@ -160,6 +160,6 @@ impl Default for Timing {
 
 /// The intervals between samples of task resource usage. The first sample is only a baseline, so the second follows
 /// soon.
-pub(crate) fn usage_pauses() -> impl Iterator<Item = Duration> {
+pub(crate) fn usage_sample_intervals() -> impl Iterator<Item = Duration> {
     iter::once(Duration::from_secs(1)).chain(iter::repeat(Duration::from_secs(2)))
 }

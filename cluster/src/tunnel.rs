@@ -26,7 +26,7 @@ const WINDOW: usize = 1 << 20;
 /// Bytes of one read.
 const READ_SIZE: usize = 32 << 10;
 /// Parts on their way into the call.
-pub(crate) const DEPTH: usize = 8;
+pub(crate) const SEND_QUEUE_DEPTH: usize = 8;
 
 /// Why there is no tunnel.
 #[derive(Debug, thiserror::Error)]
@@ -70,7 +70,7 @@ impl Signals {
     pub fn send(&self, number: i32) {
         if let Some(sender) = self.0.upgrade() {
             // The tunnel has ended.
-            let _ = sender.blocking_send(part(Part::Signal(number)));
+            let _ = sender.blocking_send(tunnel_message(Part::Signal(number)));
         }
     }
 }
@@ -105,7 +105,7 @@ impl Tunnel {
 }
 
 /// A part of a tunnel as it is sent.
-pub(crate) fn part(part: Part) -> TunnelPart {
+pub(crate) fn tunnel_message(part: Part) -> TunnelPart {
     TunnelPart { part: Some(part) }
 }
 
@@ -123,14 +123,14 @@ pub(crate) async fn carry<F: Future<Output = ()> + Send>(
     unread: &Notify,
     patience: impl Future<Output = ()> + Send,
 ) -> Result<(), Error> {
-    exchange(io, &mut parts, &sender, signalled, unread, patience).await?;
+    relay_both_ways(io, &mut parts, &sender, signalled, unread, patience).await?;
     drop(sender);
     // Closing before the other side does could cut off the last data sent.
     while parts.next().await.is_some_and(|part| part.is_ok()) {}
     Ok(())
 }
 
-async fn exchange<F: Future<Output = ()> + Send>(
+async fn relay_both_ways<F: Future<Output = ()> + Send>(
     io: impl AsyncRead + AsyncWrite + Send,
     parts: &mut (impl Stream<Item = Result<TunnelPart, Status>> + Unpin + Send),
     sender: &mpsc::Sender<TunnelPart>,
@@ -143,11 +143,11 @@ async fn exchange<F: Future<Output = ()> + Send>(
     // Bounded by the window.
     let (queue, queued) = mpsc::unbounded_channel();
     let mut sending = pin!(maybe_done(send(reader, sender, &window)));
-    let mut writing = pin!(maybe_done(write(writer, queued, sender, &window, unread)));
+    let mut writing = pin!(maybe_done(write_remote_data(writer, queued, sender, &window, unread)));
     // Cancel safe: only what has ended is given up.
     let over = tokio::select! {
         _ = join(&mut sending, &mut writing) => return Ok(()),
-        over = receive(parts, queue, &window, signalled) => over,
+        over = receive_messages(parts, queue, &window, signalled) => over,
     };
     over?;
     // The other side has said everything, and that is still to be written.
@@ -179,7 +179,7 @@ impl Window {
     }
 
     /// The other side has taken so many; more than it was sent do not count.
-    fn taken(&self, count: u64) {
+    fn acknowledge(&self, count: u64) {
         let count = usize::try_from(count).unwrap_or(usize::MAX).min(self.lent.load(Ordering::Relaxed));
         self.lent.fetch_sub(count, Ordering::Relaxed);
         self.credit.add_permits(count);
@@ -196,7 +196,7 @@ async fn send(mut reader: impl AsyncRead + Unpin, sender: &mpsc::Sender<TunnelPa
             Err(error) if error.kind() == io::ErrorKind::Other => {
                 let failed = TunnelFailed { message: error.to_string(), exit_code: 1 };
                 // If the other side is gone, there is no one to report to.
-                let _ = sender.send(part(Part::Failed(failed))).await;
+                let _ = sender.send(tunnel_message(Part::Failed(failed))).await;
                 return;
             }
             Err(_) => 0,
@@ -205,14 +205,14 @@ async fn send(mut reader: impl AsyncRead + Unpin, sender: &mpsc::Sender<TunnelPa
         window.credit.add_permits(READ_SIZE - count);
         window.lent.fetch_add(count, Ordering::Relaxed);
         let data = buffer.get(..count).unwrap_or_default().to_vec();
-        if sender.send(part(Part::Data(data))).await.is_err() || count == 0 {
+        if sender.send(tunnel_message(Part::Data(data))).await.is_err() || count == 0 {
             return;
         }
     }
 }
 
 /// Writes what has come, and tells the other side that it was taken.
-async fn write(
+async fn write_remote_data(
     mut writer: impl AsyncWrite + Unpin,
     mut queued: mpsc::UnboundedReceiver<Vec<u8>>,
     sender: &mpsc::Sender<TunnelPart>,
@@ -228,14 +228,14 @@ async fn write(
         }
         window.waiting.fetch_sub(data.len(), Ordering::Relaxed);
         // If the other side is gone, it needs no more credit.
-        let _ = sender.send(part(Part::Taken(data.len() as u64))).await;
+        let _ = sender.send(tunnel_message(Part::Taken(data.len() as u64))).await;
     }
     // It may be closed already.
     let _ = writer.shutdown().await;
 }
 
 /// Takes what comes from the other side to its end.
-async fn receive<F: Future<Output = ()> + Send>(
+async fn receive_messages<F: Future<Output = ()> + Send>(
     parts: &mut (impl Stream<Item = Result<TunnelPart, Status>> + Unpin + Send),
     queue: mpsc::UnboundedSender<Vec<u8>>,
     window: &Window,
@@ -266,7 +266,7 @@ async fn receive<F: Future<Output = ()> + Send>(
                 // Read until an empty one.
                 let _ = queue.send(data);
             }
-            Some(Part::Taken(count)) => window.taken(count),
+            Some(Part::Taken(count)) => window.acknowledge(count),
             Some(Part::Signal(number)) => signalled(number).await,
             Some(Part::Failed(failed)) => return Err(Error::conflict(failed.message)),
             // What a newer release may say.
@@ -300,8 +300,8 @@ mod tests {
 
     #[tokio::test]
     async fn all_bytes_arrive_in_both_directions_and_each_ends_by_itself() {
-        let (to_there, there) = mpsc::channel(DEPTH);
-        let (to_here, here) = mpsc::channel(DEPTH);
+        let (to_there, there) = mpsc::channel(SEND_QUEUE_DEPTH);
+        let (to_here, here) = mpsc::channel(SEND_QUEUE_DEPTH);
         let ((mut client, near), (mut program, far)) = (duplex(1 << 12), duplex(1 << 12));
         let signals = Mutex::default();
         let sent: Vec<u8> = (0..3_u32 << 20).map(|number| (number % 251) as u8).collect();
@@ -325,16 +325,16 @@ mod tests {
 
     #[tokio::test]
     async fn a_signal_overtakes_what_the_program_does_not_read() {
-        let (to_there, there) = mpsc::channel(DEPTH);
+        let (to_there, there) = mpsc::channel(SEND_QUEUE_DEPTH);
         let (to_here, mut here) = mpsc::channel(1 << 10);
         let (_program, far) = duplex(16);
         let signals = Mutex::default();
         let sending = async {
             for _ in 0..WINDOW / READ_SIZE {
-                to_there.send(part(Part::Data(vec![0; READ_SIZE]))).await.unwrap();
+                to_there.send(tunnel_message(Part::Data(vec![0; READ_SIZE]))).await.unwrap();
             }
-            to_there.send(part(Part::Signal(2))).await.unwrap();
-            to_there.send(part(Part::Data(vec![0]))).await.unwrap();
+            to_there.send(tunnel_message(Part::Signal(2))).await.unwrap();
+            to_there.send(tunnel_message(Part::Data(vec![0]))).await.unwrap();
         };
         let ((), end) = tokio::join!(sending, side(far, there, to_here, &signals));
         assert_eq!(*signals.lock().unwrap(), [2]);
@@ -346,10 +346,10 @@ mod tests {
     #[tokio::test]
     async fn a_side_that_goes_without_a_word_is_missed_and_one_that_said_all_is_not() {
         for (last, ends_well) in [(b"x".to_vec(), false), (Vec::new(), true)] {
-            let (to_there, there) = mpsc::channel(DEPTH);
-            let (to_here, _here) = mpsc::channel(DEPTH);
+            let (to_there, there) = mpsc::channel(SEND_QUEUE_DEPTH);
+            let (to_here, _here) = mpsc::channel(SEND_QUEUE_DEPTH);
             let (_program, far) = duplex(16);
-            to_there.send(part(Part::Data(last))).await.unwrap();
+            to_there.send(tunnel_message(Part::Data(last))).await.unwrap();
             drop(to_there);
             assert_eq!(side(far, there, to_here, &Mutex::default()).await.is_ok(), ends_well);
         }
@@ -357,11 +357,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_program_that_reads_nothing_does_not_outlive_its_client() {
-        let (to_there, there) = mpsc::channel(DEPTH);
-        let (to_here, here) = mpsc::channel(DEPTH);
+        let (to_there, there) = mpsc::channel(SEND_QUEUE_DEPTH);
+        let (to_here, here) = mpsc::channel(SEND_QUEUE_DEPTH);
         let (mut program, far) = duplex(16);
         for data in [vec![0; 100], Vec::new()] {
-            to_there.send(part(Part::Data(data))).await.unwrap();
+            to_there.send(tunnel_message(Part::Data(data))).await.unwrap();
         }
         drop((to_there, here));
         assert_eq!(side(far, there, to_here, &Mutex::default()).await, Ok(()));
@@ -372,8 +372,8 @@ mod tests {
 
     #[tokio::test]
     async fn what_nobody_reads_any_more_is_not_fetched() {
-        let (sender, _sent) = mpsc::channel(DEPTH);
-        let first = futures::stream::iter([Ok(part(Part::Data(vec![0])))]);
+        let (sender, _sent) = mpsc::channel(SEND_QUEUE_DEPTH);
+        let first = futures::stream::iter([Ok(tunnel_message(Part::Data(vec![0])))]);
         let parts = first.chain(futures::stream::pending()).boxed();
         let (client, near) = duplex(16);
         drop(client);

@@ -11,25 +11,25 @@ use crate::model::{NodeId, TaskId};
 use crate::store::View;
 
 /// What tasks use, by node.
-pub(crate) type Told = BTreeMap<NodeId, BTreeMap<TaskId, TaskUsage>>;
+pub(crate) type UsageByNode = BTreeMap<NodeId, BTreeMap<TaskId, TaskUsage>>;
 
 /// Connects subscribers with the reporting nodes. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Looks(Arc<Inner>);
+pub(crate) struct UsageHub(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
     /// The number of subscribers.
     lookers: watch::Sender<usize>,
-    told: Mutex<Told>,
+    told: Mutex<UsageByNode>,
 }
 
 /// A subscription, which ends when it is dropped.
 #[derive(Debug)]
-pub(crate) struct Look(Looks);
+pub(crate) struct UsageSubscription(UsageHub);
 
 /// Keeps only a node's reports about its own tasks.
-pub(crate) fn of_own_tasks(
+pub(crate) fn filter_own_tasks(
     view: &View,
     node: &NodeId,
     told: Vec<TaskUsage>,
@@ -38,45 +38,45 @@ pub(crate) fn of_own_tasks(
     told.into_iter().filter(is_own).map(|usage| (TaskId::from(usage.task_id.as_str()), usage))
 }
 
-impl Looks {
+impl UsageHub {
     /// Adds a subscriber.
-    pub(crate) fn begin(&self) -> Look {
+    pub(crate) fn subscribe(&self) -> UsageSubscription {
         self.0.lookers.send_if_modified(|count| {
             *count += 1;
             *count == 1
         });
-        Look(self.clone())
+        UsageSubscription(self.clone())
     }
 
     /// The number of subscribers. Signals only when the first arrives and the last leaves.
-    pub(crate) fn watch(&self) -> watch::Receiver<usize> {
+    pub(crate) fn watch_subscriber_count(&self) -> watch::Receiver<usize> {
         self.0.lookers.subscribe()
     }
 
     /// Stores a node's complete report of its own tasks.
-    pub(crate) fn tell(&self, view: &View, node: &NodeId, told: Vec<TaskUsage>) {
-        let own = of_own_tasks(view, node, told).collect();
-        let mut known = self.told();
+    pub(crate) fn report(&self, view: &View, node: &NodeId, told: Vec<TaskUsage>) {
+        let own = filter_own_tasks(view, node, told).collect();
+        let mut known = self.latest();
         if *self.0.lookers.borrow() > 0 {
             known.insert(node.clone(), own);
         }
     }
 
-    fn told(&self) -> MutexGuard<'_, Told> {
+    fn latest(&self) -> MutexGuard<'_, UsageByNode> {
         self.0.told.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Look {
+impl UsageSubscription {
     /// The latest reports.
-    pub(crate) fn told(&self) -> MutexGuard<'_, Told> {
-        self.0.told()
+    pub(crate) fn latest(&self) -> MutexGuard<'_, UsageByNode> {
+        self.0.latest()
     }
 }
 
-impl Drop for Look {
+impl Drop for UsageSubscription {
     fn drop(&mut self) {
-        let mut known = self.0.told();
+        let mut known = self.0.latest();
         let is_last = self.0.0.lookers.send_if_modified(|count| {
             *count -= 1;
             *count == 0
@@ -101,16 +101,16 @@ mod tests {
         let actions = vec![task("a", "n1"), task("b", "n2")];
         view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
         let usage = |id: &str| TaskUsage { task_id: id.into(), memory_bytes: 7, ..TaskUsage::default() };
-        let (looks, node) = (Looks::default(), NodeId::from("n1"));
-        let mut watched = looks.watch();
-        looks.tell(&view, &node, vec![usage("a")]);
-        let (first, second) = (looks.begin(), looks.begin());
-        assert!(first.told().is_empty() && watched.has_changed().unwrap() && *watched.borrow_and_update() == 2);
-        looks.tell(&view, &node, vec![usage("a"), usage("b"), usage("gone")]);
-        assert_eq!(first.told()["n1"].keys().map(TaskId::as_str).collect::<Vec<_>>(), ["a"]);
+        let (looks, node) = (UsageHub::default(), NodeId::from("n1"));
+        let mut watched = looks.watch_subscriber_count();
+        looks.report(&view, &node, vec![usage("a")]);
+        let (first, second) = (looks.subscribe(), looks.subscribe());
+        assert!(first.latest().is_empty() && watched.has_changed().unwrap() && *watched.borrow_and_update() == 2);
+        looks.report(&view, &node, vec![usage("a"), usage("b"), usage("gone")]);
+        assert_eq!(first.latest()["n1"].keys().map(TaskId::as_str).collect::<Vec<_>>(), ["a"]);
         drop(first);
-        assert!(!watched.has_changed().unwrap() && !second.told().is_empty());
+        assert!(!watched.has_changed().unwrap() && !second.latest().is_empty());
         drop(second);
-        assert!(watched.has_changed().unwrap() && looks.told().is_empty());
+        assert!(watched.has_changed().unwrap() && looks.latest().is_empty());
     }
 }

@@ -16,15 +16,15 @@ use crate::config::ConfigDocument;
 use crate::digest::{Digest, ImageId};
 use crate::load::LoadError;
 use crate::reference::Reference;
-use crate::stage::{Incoming, stage};
-use crate::store::{Holds, ImageRecord, ImageStore, Work};
+use crate::stage::{LayerStream, stage};
+use crate::store::{GcRoots, ImageRecord, ImageStore, WorkDir};
 
 /// An image that is being made.
 #[derive(Debug)]
 pub struct Draft {
     store: ImageStore,
-    work: Work,
-    held: Holds,
+    work: WorkDir,
+    held: GcRoots,
     diff_ids: Vec<Digest>,
 }
 
@@ -34,18 +34,18 @@ impl Draft {
     /// # Errors
     /// If there is no such image, or the store cannot be written.
     pub fn new(store: &ImageStore, base: Option<&ImageId>) -> Result<Draft, LoadError> {
-        store.sweep_dead_work()?;
-        let work = store.start_work()?;
-        let mut held = Holds::default();
+        store.remove_stale_work_dirs()?;
+        let work = store.create_work_dir()?;
+        let mut held = GcRoots::default();
         held.images.extend(base.copied());
-        store.hold(&work, &held)?;
+        store.protect_from_gc(&work, &held)?;
         let mut diff_ids = Vec::new();
         if let Some(base) = base {
             // Looked for once it is held, so that it is still there afterwards.
             diff_ids.extend(store.image(base)?.layers.iter().map(|layer| layer.diff_id));
         }
         held.layers.extend(&diff_ids);
-        store.hold(&work, &held)?;
+        store.protect_from_gc(&work, &held)?;
         Ok(Draft { store: store.clone(), work, held, diff_ids })
     }
 
@@ -57,12 +57,12 @@ impl Draft {
     pub fn add_layer(&mut self, archive: impl Read) -> Result<Digest, LoadError> {
         let number = self.diff_ids.len();
         let [copy, directory] = ["blob", "layer"].map(|name| self.work.path().join(format!("{name}-{number}")));
-        let mut incoming = Incoming::new(archive, Some(&copy), None, Arc::default())?.eager();
-        let staged =
-            stage(&mut incoming, &directory).map_err(|error| LoadError::of_layer(&format!("{}", number + 1), error))?;
+        let mut incoming = LayerStream::new(archive, Some(&copy), None, Arc::default())?.with_eager_writeback();
+        let staged = stage(&mut incoming, &directory)
+            .map_err(|error| LoadError::from_stage_error(&format!("{}", number + 1), error))?;
         self.held.layers.insert(staged.diff_id);
         self.held.blobs.insert(staged.blob);
-        self.store.hold(&self.work, &self.held)?;
+        self.store.protect_from_gc(&self.work, &self.held)?;
         staged.install_if_missing(&self.store)?;
         self.diff_ids.push(staged.diff_id);
         Ok(staged.diff_id)
@@ -82,7 +82,7 @@ impl Draft {
         ConfigDocument::parse(&id.0, &bytes).map_err(LoadError::Config)?;
         let mut held = self.held;
         held.blobs.insert(id.0);
-        self.store.hold(&self.work, &held)?;
+        self.store.protect_from_gc(&self.work, &held)?;
         self.store.put_blob_if_missing(&self.work, &id.0, &bytes, true)?;
         let parent = held.images.first().copied();
         let record = ImageRecord { blobs: held.blobs, layers: self.diff_ids, parent, ..ImageRecord::default() };

@@ -90,8 +90,8 @@ impl Digest {
 
     /// The digest of other bytes, by the algorithm of this one.
     #[must_use]
-    pub(crate) fn of_same_kind(&self, bytes: &[u8]) -> Digest {
-        Hasher::like(self).digest(bytes)
+    pub(crate) fn digest_with_same_algorithm(&self, bytes: &[u8]) -> Digest {
+        Hasher::matching(self).digest(bytes)
     }
 
     /// The hexadecimal digits, without the algorithm.
@@ -191,15 +191,15 @@ pub(crate) struct Hasher {
 impl Hasher {
     /// For sha256.
     pub(crate) fn new() -> Hasher {
-        Hasher::by(Algorithm::Sha256)
+        Hasher::with_algorithm(Algorithm::Sha256)
     }
 
     /// For what is compared with a digest.
-    pub(crate) fn like(digest: &Digest) -> Hasher {
-        Hasher::by(digest.algorithm)
+    pub(crate) fn matching(digest: &Digest) -> Hasher {
+        Hasher::with_algorithm(digest.algorithm)
     }
 
-    fn by(algorithm: Algorithm) -> Hasher {
+    fn with_algorithm(algorithm: Algorithm) -> Hasher {
         let context = ring::digest::Context::new(match algorithm {
             Algorithm::Sha256 => &ring::digest::SHA256,
             Algorithm::Sha512 => &ring::digest::SHA512,
@@ -231,8 +231,14 @@ pub struct ImageId(pub Digest);
 impl ImageId {
     /// The one that a text spells out wholly, with or without `sha256:`. No registry knows an image by it.
     #[must_use]
-    pub fn whole(text: &str) -> Option<ImageId> {
+    pub fn from_full_id(text: &str) -> Option<ImageId> {
         Digest::from_hex(text.strip_prefix("sha256:").unwrap_or(text)).map(ImageId)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `from_full_id`")]
+    pub fn whole(text: &str) -> Option<ImageId> {
+        Self::from_full_id(text)
     }
 
     /// The first 12 hexadecimal digits, as `docker images` shows them.
@@ -285,7 +291,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn every_digest_survives_being_written(content in ".{0,9}", long: bool) {
-            let hasher = Hasher::by(if long { Algorithm::Sha512 } else { Algorithm::Sha256 });
+            let hasher = Hasher::with_algorithm(if long { Algorithm::Sha512 } else { Algorithm::Sha256 });
             let digest = hasher.digest(content.as_bytes());
             proptest::prop_assert_eq!(digest.to_string().parse::<Digest>(), Ok(digest));
             let json = serde_json::to_string(&digest).unwrap();

@@ -7,10 +7,10 @@ use reqwest::Url;
 use tokio::sync::mpsc;
 
 use crate::registries::{Endpoint, Scheme};
-use crate::registry::{Pace, RegistryError, RegistrySettings, Transport};
+use crate::registry::{RegistryError, RegistrySettings, Throughput, Transport};
 
 /// How many pieces of the network's size wait to be read.
-const PIECES_MAX: usize = 16;
+const QUEUED_CHUNKS_MAX: usize = 16;
 
 /// Calls `take` on a blocking thread with a reader of `url` (`http` or `https`), and returns its result.
 ///
@@ -21,15 +21,15 @@ pub async fn download<T: Send + 'static>(
     settings: &RegistrySettings,
     take: impl FnOnce(&mut dyn Read) -> T + Send + 'static,
 ) -> Result<T, RegistryError> {
-    let (transport, url) = transport(url, settings)?;
+    let (transport, url) = transport_for_url(url, settings)?;
     let mut response = transport.get(&url).await?;
-    let (sender, receiver) = mpsc::channel(PIECES_MAX);
+    let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let taking =
-        tokio::task::spawn_blocking(move || take(&mut Pieces { receiver, piece: Bytes::new(), is_over: false }));
-    let mut pace = Pace::default();
+        tokio::task::spawn_blocking(move || take(&mut ChunkReader { receiver, piece: Bytes::new(), is_over: false }));
+    let mut pace = Throughput::default();
     let sending = async {
         loop {
-            let piece = transport.piece(&mut response, &mut pace).await;
+            let piece = transport.next_chunk(&mut response, &mut pace).await;
             let is_last = !matches!(piece, Ok(Some(_)));
             let (told, failure) = match piece {
                 Ok(piece) => (Ok(piece.unwrap_or_default()), None),
@@ -49,7 +49,7 @@ pub async fn download<T: Send + 'static>(
     }
 }
 
-fn transport(text: &str, settings: &RegistrySettings) -> Result<(Transport, Url), RegistryError> {
+fn transport_for_url(text: &str, settings: &RegistrySettings) -> Result<(Transport, Url), RegistryError> {
     let invalid = |reason: &str| RegistryError::Client { host: text.to_owned(), reason: reason.to_owned() };
     let url = Url::parse(text).map_err(|error| invalid(&format!("invalid URL: {error}")))?;
     let scheme = match url.scheme() {
@@ -65,13 +65,13 @@ fn transport(text: &str, settings: &RegistrySettings) -> Result<(Transport, Url)
 
 /// Reads the downloaded chunks. An end without the end marker is an error: a truncated archive could pass for a whole
 /// one.
-struct Pieces {
+struct ChunkReader {
     receiver: mpsc::Receiver<io::Result<Bytes>>,
     piece: Bytes,
     is_over: bool,
 }
 
-impl Read for Pieces {
+impl Read for ChunkReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.piece.is_empty() && !self.is_over {
             self.piece = self.receiver.blocking_recv().unwrap_or(Err(io::ErrorKind::UnexpectedEof.into()))?;

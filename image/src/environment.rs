@@ -46,7 +46,7 @@ impl Environment {
             registries_file: path("CONTAINERS_REGISTRIES_CONF"),
             policy_file: path("CONTAINERS_POLICY_JSON"),
             certificate_bundle: path("SSL_CERT_FILE"),
-            program_directories: variable("PATH").map(|value| absolute(&value)).unwrap_or_default(),
+            program_directories: variable("PATH").map(|value| absolute_path_entries(&value)).unwrap_or_default(),
             user_id,
         }
     }
@@ -83,7 +83,7 @@ impl Environment {
     }
 }
 
-fn absolute(paths: &OsStr) -> Vec<PathBuf> {
+fn absolute_path_entries(paths: &OsStr) -> Vec<PathBuf> {
     std::env::split_paths(paths).filter(|path| path.is_absolute()).collect()
 }
 

@@ -37,7 +37,8 @@ pub struct ManifestSummary {
 /// # Errors
 /// If there is no such image, or the archive of a layer is missing.
 pub fn manifest_of(store: &ImageStore, id: &ImageId) -> Result<ManifestSummary, StoreError> {
-    let Portable { digest, media_type, bytes, config, layers } = Portable::of(store, &store.image(id)?)?;
+    let ExportManifest { digest, media_type, bytes, config, layers } =
+        ExportManifest::for_image(store, &store.image(id)?)?;
     let size = bytes.len() as u64;
     let content = size + layers.iter().chain([&config]).map(|blob| blob.size).sum::<u64>();
     Ok(ManifestSummary { digest, media_type, size, content })
@@ -45,7 +46,7 @@ pub fn manifest_of(store: &ImageStore, id: &ImageId) -> Result<ManifestSummary, 
 
 /// A manifest with its bytes, and what it lists.
 #[derive(Debug, Clone)]
-pub(crate) struct Portable {
+pub(crate) struct ExportManifest {
     pub(crate) digest: Digest,
     pub(crate) media_type: String,
     pub(crate) bytes: Vec<u8>,
@@ -54,45 +55,49 @@ pub(crate) struct Portable {
     pub(crate) layers: Vec<Descriptor>,
 }
 
-impl Portable {
+impl ExportManifest {
     /// Finds the manifest of an image, or makes one.
-    pub(crate) fn of(store: &ImageStore, image: &Image) -> Result<Portable, StoreError> {
+    pub(crate) fn for_image(store: &ImageStore, image: &Image) -> Result<ExportManifest, StoreError> {
         if let Some(digest) = image.manifest
-            && let Some(portable) = Portable::as_it_came(store, &image.id, digest)?
+            && let Some(portable) = ExportManifest::original(store, &image.id, digest)?
         {
             return Ok(portable);
         }
-        Portable::here(store, image)
+        ExportManifest::from_stored_layers(store, image)
     }
 
     /// A manifest of the layers as they are kept here.
-    pub(crate) fn here(store: &ImageStore, image: &Image) -> Result<Portable, StoreError> {
+    pub(crate) fn from_stored_layers(store: &ImageStore, image: &Image) -> Result<ExportManifest, StoreError> {
         let id = &image.id;
         let mut layers = Vec::with_capacity(image.layers.len());
         for layer in &image.layers {
-            let found = store.blob_of(&layer.diff_id).map(|blob| describe(store, blob)).transpose()?.flatten();
+            let found = store
+                .layer_blob_digest(&layer.diff_id)
+                .map(|blob| layer_descriptor(store, blob))
+                .transpose()?
+                .flatten();
             layers.push(found.ok_or_else(|| StoreError::Damaged {
                 id: *id,
                 reason: format!("the archive of layer {} is missing (remove the image first)", layer.diff_id),
             })?);
         }
-        let config = Descriptor::plain(IMAGE_CONFIG_MEDIA_TYPE, id.0, store.config_bytes(id)?.len() as u64);
-        Ok(Portable::made(config, layers))
+        let config = Descriptor::for_local_blob(IMAGE_CONFIG_MEDIA_TYPE, id.0, store.config_bytes(id)?.len() as u64);
+        Ok(ExportManifest::from_descriptors(config, layers))
     }
 
-    fn made(config: Descriptor, layers: Vec<Descriptor>) -> Portable {
+    fn from_descriptors(config: Descriptor, layers: Vec<Descriptor>) -> ExportManifest {
         let manifest = json!({
             "schemaVersion": 2,
             "mediaType": OCI_IMAGE_MEDIA_TYPE,
-            "config": shape(&config),
-            "layers": layers.iter().map(shape).collect::<Vec<_>>(),
+            "config": descriptor_json(&config),
+            "layers": layers.iter().map(descriptor_json).collect::<Vec<_>>(),
         });
         let bytes = manifest.to_string().into_bytes();
-        Portable { digest: Digest::of(&bytes), media_type: OCI_IMAGE_MEDIA_TYPE.into(), bytes, config, layers }
+        ExportManifest { digest: Digest::of(&bytes), media_type: OCI_IMAGE_MEDIA_TYPE.into(), bytes, config, layers }
     }
 
     /// The manifest as it came, if all it lists is here.
-    fn as_it_came(store: &ImageStore, id: &ImageId, digest: Digest) -> Result<Option<Portable>, StoreError> {
+    fn original(store: &ImageStore, id: &ImageId, digest: Digest) -> Result<Option<ExportManifest>, StoreError> {
         // One that is damaged is made anew, too.
         let Ok(Some(bytes)) = store.read_blob(&digest, MANIFEST_BYTES_MAX) else { return Ok(None) };
         let Ok(Manifest::Image(image)) = Manifest::parse(&digest, &bytes) else { return Ok(None) };
@@ -101,7 +106,7 @@ impl Portable {
             return Ok(None);
         }
         let media_type = media_type_of(&bytes, Some(&image.config));
-        Ok(Some(Portable { digest, media_type, bytes, config: image.config, layers: image.layers }))
+        Ok(Some(ExportManifest { digest, media_type, bytes, config: image.config, layers: image.layers }))
     }
 }
 
@@ -116,25 +121,25 @@ pub(crate) fn media_type_of(manifest: &[u8], config: Option<&Descriptor>) -> Str
     }
 }
 
-fn shape(blob: &Descriptor) -> Value {
+fn descriptor_json(blob: &Descriptor) -> Value {
     json!({"mediaType": blob.media_type, "digest": blob.digest, "size": blob.size})
 }
 
 /// Whether a layer is listed as an archive without compression.
-pub(crate) fn is_plain(layer: &Descriptor) -> bool {
+pub(crate) fn is_uncompressed(layer: &Descriptor) -> bool {
     layer.media_type.ends_with(".tar")
 }
 
 /// A layer's blob, by what it begins with; `None` if it is not here.
-fn describe(store: &ImageStore, blob: Digest) -> Result<Option<Descriptor>, StoreError> {
+fn layer_descriptor(store: &ImageStore, blob: Digest) -> Result<Option<Descriptor>, StoreError> {
     let Some(mut file) = store.open_blob(&blob)? else { return Ok(None) };
     let path = store.blob_path(&blob);
     let size = file.metadata().during("examine", &path)?.len();
-    let media_type = layer_type(&mut file).during("read", &path)?;
-    Ok(Some(Descriptor::plain(media_type, blob, size)))
+    let media_type = detect_layer_media_type(&mut file).during("read", &path)?;
+    Ok(Some(Descriptor::for_local_blob(media_type, blob, size)))
 }
 
-fn layer_type(file: &mut File) -> std::io::Result<&'static str> {
+fn detect_layer_media_type(file: &mut File) -> std::io::Result<&'static str> {
     let mut start = Vec::new();
     file.take(4).read_to_end(&mut start)?;
     Ok(match start.as_slice() {

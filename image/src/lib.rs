@@ -42,8 +42,10 @@ mod stage;
 mod store;
 mod unpack;
 
+#[allow(deprecated)]
+pub use auth::kept_login;
 pub use auth::{
-    AuthError, CredentialFiles, LoginOptions, LoginOutcome, LogoutOutcome, check_login, kept_login, login, logout,
+    AuthError, CredentialFiles, LoginOptions, LoginOutcome, LogoutOutcome, check_login, login, logout, stored_login,
 };
 pub use builder::Draft;
 pub use config::{HistoryEntry, ImageConfig};
@@ -53,7 +55,9 @@ pub use environment::Environment;
 pub use export::{ManifestSummary, manifest_of};
 pub use load::{LayoutDirectory, LoadError, Loaded, load};
 pub use manifest::{LAYERS_MAX, ManifestError};
-pub use peer_source::{OwnImage, made_for, own_images, pin, shared_blob};
+#[allow(deprecated)]
+pub use peer_source::made_for;
+pub use peer_source::{OwnImage, image_platforms, own_images, pin, shared_blob};
 pub use platform::Platform;
 pub use policy::{PolicyError, PolicyFiles};
 pub use pull::{
@@ -63,11 +67,17 @@ pub use pull::{
 pub use push::{PushError, Pushed, push};
 pub use reference::{Reference, ReferenceError};
 pub use registries::{Registries, RegistriesError};
+#[allow(deprecated)]
+pub use registry::Found;
+#[allow(deprecated)]
+pub use registry::addresses_of_now;
 pub use registry::{
-    Credentials, Found, RegistryError, RegistrySettings, Resolver, Timeouts, addresses_of, addresses_of_now,
-    install_crypto_provider, tls_client,
+    Credentials, RegistryError, RegistrySettings, Resolver, SearchResult, Timeouts, addresses_of,
+    install_crypto_provider, resolve_blocking, tls_client,
 };
 pub use save::{SaveError, SavedImage, save};
 pub use search::search;
-pub use store::{Edition, Image, ImageStore, ImageUser, Layer, Lease, Removed, StoreError};
+#[allow(deprecated)]
+pub use store::Edition;
+pub use store::{Image, ImageStore, ImageUser, IndexVersion, Layer, Lease, Removed, StoreError};
 pub use unpack::UnpackError;

@@ -27,7 +27,7 @@ pub const LAYERS_MAX: usize = 200;
 pub(crate) const INDEX_DEPTH_MAX: usize = 3;
 
 /// The media types of manifests that are asked for.
-pub(crate) const ACCEPTED: [&str; 4] =
+pub(crate) const ACCEPTED_MEDIA_TYPES: [&str; 4] =
     [OCI_IMAGE_MEDIA_TYPE, OCI_IMAGE_INDEX_MEDIA_TYPE, IMAGE_MANIFEST_MEDIA_TYPE, IMAGE_MANIFEST_LIST_MEDIA_TYPE];
 
 /// Why a document is not a usable manifest.
@@ -134,7 +134,7 @@ pub(crate) struct ImageManifest {
 /// What tells the kinds of documents apart.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Outline {
+struct ManifestProbe {
     schema_version: Option<u32>,
     #[serde(default)]
     media_type: Option<String>,
@@ -147,7 +147,7 @@ struct Outline {
 impl Manifest {
     pub(crate) fn parse(digest: &Digest, bytes: &[u8]) -> Result<Manifest, ManifestError> {
         let digest = *digest;
-        let outline: Outline = read(digest, bytes)?;
+        let outline: ManifestProbe = parse_json(digest, bytes)?;
         if outline.fs_layers.is_some() || outline.schema_version == Some(1) {
             return Err(ManifestError::Schema1 { digest });
         }
@@ -160,13 +160,17 @@ impl Manifest {
             (Some(_), Some(_), None) => Err(ambiguous("it has both a configuration and manifests")),
             (Some(_), None, None) if says_image => Err(ambiguous("it says it is an image but lists manifests")),
             (Some(_), None, None) => {
-                let index: OciImageIndex = read(digest, bytes)?;
-                let entries = index.manifests.into_iter().map(|entry| Descriptor::of_entry(digest, entry));
+                let index: OciImageIndex = parse_json(digest, bytes)?;
+                let entries = index.manifests.into_iter().map(|entry| Descriptor::from_index_entry(digest, entry));
                 Ok(Manifest::Index(entries.collect::<Result<_, _>>()?))
             }
             (None, Some(_), _) if says_index => Err(ambiguous("it says it is an index but lists layers")),
-            (None, Some(_), None) => ImageManifest::check(digest, without_layers(digest, bytes)?).map(Manifest::Image),
-            (None, Some(_), Some(_)) => ImageManifest::check(digest, read(digest, bytes)?).map(Manifest::Image),
+            (None, Some(_), None) => {
+                ImageManifest::from_oci_manifest(digest, parse_layerless_manifest(digest, bytes)?).map(Manifest::Image)
+            }
+            (None, Some(_), Some(_)) => {
+                ImageManifest::from_oci_manifest(digest, parse_json(digest, bytes)?).map(Manifest::Image)
+            }
             (None, None, _) => {
                 let reason = "it lists no configuration and no manifests".into();
                 Err(ManifestError::Unsupported { digest, reason })
@@ -175,13 +179,13 @@ impl Manifest {
     }
 }
 
-fn read<T: DeserializeOwned>(digest: Digest, bytes: &[u8]) -> Result<T, ManifestError> {
+fn parse_json<T: DeserializeOwned>(digest: Digest, bytes: &[u8]) -> Result<T, ManifestError> {
     serde_json::from_slice(bytes).map_err(|source| ManifestError::Malformed { digest, source })
 }
 
 /// Of an image that is only a configuration: programs in Go write a list of nothing as null.
-fn without_layers(digest: Digest, bytes: &[u8]) -> Result<OciImageManifest, ManifestError> {
-    let mut fields: serde_json::Map<String, Value> = read(digest, bytes)?;
+fn parse_layerless_manifest(digest: Digest, bytes: &[u8]) -> Result<OciImageManifest, ManifestError> {
+    let mut fields: serde_json::Map<String, Value> = parse_json(digest, bytes)?;
     if let Some(layers @ Value::Null) = fields.get_mut("layers") {
         *layers = Value::Array(Vec::new());
     }
@@ -196,7 +200,7 @@ pub(crate) fn platforms_of(entries: Vec<Descriptor>) -> Vec<Platform> {
 
 impl Descriptor {
     /// Of a blob that is here.
-    pub(crate) fn plain(media_type: &str, digest: Digest, size: u64) -> Descriptor {
+    pub(crate) fn for_local_blob(media_type: &str, digest: Digest, size: u64) -> Descriptor {
         let (platform, annotations) = (None, BTreeMap::new());
         Descriptor { media_type: media_type.to_owned(), digest, size, platform, annotations }
     }
@@ -211,10 +215,10 @@ impl Descriptor {
         let size = u64::try_from(wire.size).map_err(|_| malformed(format!("invalid size {}", wire.size)))?;
         // As docker on Linux: the registry is asked for every layer, whatever addresses (`urls`) a manifest names.
         let annotations = wire.annotations.unwrap_or_default();
-        Ok(Descriptor { annotations, ..Descriptor::plain(&wire.media_type, digest, size) })
+        Ok(Descriptor { annotations, ..Descriptor::for_local_blob(&wire.media_type, digest, size) })
     }
 
-    fn of_entry(document: Digest, entry: ImageIndexEntry) -> Result<Descriptor, ManifestError> {
+    fn from_index_entry(document: Digest, entry: ImageIndexEntry) -> Result<Descriptor, ManifestError> {
         let platform = entry.platform.map(|platform| Platform {
             os: platform.os.to_string(),
             architecture: platform.architecture.to_string(),
@@ -227,7 +231,7 @@ impl Descriptor {
 }
 
 impl ImageManifest {
-    fn check(digest: Digest, wire: OciImageManifest) -> Result<ImageManifest, ManifestError> {
+    fn from_oci_manifest(digest: Digest, wire: OciImageManifest) -> Result<ImageManifest, ManifestError> {
         if wire.artifact_type.is_some() || wire.config.media_type == "application/vnd.oci.empty.v1+json" {
             let reason = "it is an artifact that cannot be run".into();
             return Err(ManifestError::Unsupported { digest, reason });
@@ -250,7 +254,7 @@ impl ImageManifest {
     }
 
     /// The media type of its content, if it only has the form of an image manifest, as signatures and charts do.
-    pub(crate) fn other_content(&self) -> Option<&str> {
+    pub(crate) fn non_image_media_type(&self) -> Option<&str> {
         let is_images = |kind: &&str| [IMAGE_CONFIG_MEDIA_TYPE, IMAGE_DOCKER_CONFIG_MEDIA_TYPE].contains(kind);
         let config = Some(self.config.media_type.as_str()).filter(|kind| !is_images(kind));
         // No layer is JSON.
@@ -291,7 +295,7 @@ mod tests {
             let [config, layer] = [config, layer].map(|kind| A.replace("application/octet-stream", kind));
             let manifest = parse(&format!(r#"{{"schemaVersion":2,"config":{config},"layers":[{layer}]}}"#)).unwrap();
             let Manifest::Image(manifest) = manifest else { panic!("an index") };
-            manifest.other_content().map(str::to_owned)
+            manifest.non_image_media_type().map(str::to_owned)
         };
         let layer = "application/vnd.oci.image.layer.v1.tar+gzip";
         assert_eq!(held(IMAGE_CONFIG_MEDIA_TYPE, layer), None);

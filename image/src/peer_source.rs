@@ -4,11 +4,11 @@
 use std::fs::File;
 
 use crate::digest::{Digest, ImageId};
-use crate::export::Portable;
+use crate::export::ExportManifest;
 use crate::manifest::{INDEX_DEPTH_MAX, MANIFEST_BYTES_MAX, Manifest, platforms_of};
 use crate::platform::Platform;
 use crate::reference::Reference;
-use crate::store::{Holds, Image, ImageRecord, ImageStore, StoreError};
+use crate::store::{GcRoots, Image, ImageRecord, ImageStore, StoreError};
 
 /// Opens a blob of the image whose manifest or index has the digest `image`: that document or a blob it references.
 /// `None` if the blob is missing or belongs to another image. During a pull, the blobs received so far are available.
@@ -16,13 +16,13 @@ use crate::store::{Holds, Image, ImageRecord, ImageStore, StoreError};
 /// # Errors
 /// If the store cannot be read.
 pub fn shared_blob(store: &ImageStore, image: &Digest, blob: &Digest) -> Result<Option<File>, StoreError> {
-    match lists(store, image, blob, INDEX_DEPTH_MAX)? {
+    match manifest_references(store, image, blob, INDEX_DEPTH_MAX)? {
         true => store.open_blob(blob),
         false => Ok(None),
     }
 }
 
-fn lists(store: &ImageStore, manifest: &Digest, blob: &Digest, depth: usize) -> Result<bool, StoreError> {
+fn manifest_references(store: &ImageStore, manifest: &Digest, blob: &Digest, depth: usize) -> Result<bool, StoreError> {
     if manifest == blob {
         return Ok(true);
     }
@@ -33,7 +33,7 @@ fn lists(store: &ImageStore, manifest: &Digest, blob: &Digest, depth: usize) -> 
         }
         Ok(Manifest::Index(entries)) if depth > 1 => {
             for entry in &entries {
-                if lists(store, &entry.digest, blob, depth - 1)? {
+                if manifest_references(store, &entry.digest, blob, depth - 1)? {
                     return Ok(true);
                 }
             }
@@ -47,7 +47,7 @@ fn lists(store: &ImageStore, manifest: &Digest, blob: &Digest, depth: usize) -> 
 ///
 /// # Errors
 /// If the store cannot be read.
-pub fn made_for(store: &ImageStore, image: &Image, digest: &Digest) -> Result<Vec<Platform>, StoreError> {
+pub fn image_platforms(store: &ImageStore, image: &Image, digest: &Digest) -> Result<Vec<Platform>, StoreError> {
     let bytes = store.read_blob(digest, MANIFEST_BYTES_MAX)?;
     if let Some(Ok(Manifest::Index(entries))) = bytes.map(|bytes| Manifest::parse(digest, &bytes)) {
         let listed = platforms_of(entries);
@@ -57,6 +57,12 @@ pub fn made_for(store: &ImageStore, image: &Image, digest: &Digest) -> Result<Ve
     }
     let Image { os, architecture, variant, .. } = image;
     Ok(vec![Platform { os: os.clone(), architecture: architecture.clone(), variant: variant.clone() }])
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `image_platforms`")]
+pub fn made_for(store: &ImageStore, image: &Image, digest: &Digest) -> Result<Vec<Platform>, StoreError> {
+    image_platforms(store, image, digest)
 }
 
 /// A tagged image that is not known to be in any registry, so peers can get it only from this node.
@@ -79,16 +85,16 @@ pub struct OwnImage {
 pub fn own_images(store: &ImageStore) -> Result<Vec<OwnImage>, StoreError> {
     let described = |(tag, image): (Reference, Image)| {
         // Without all layer archives the image cannot be served to peers.
-        let made = || Some(Portable::of(store, &image).ok()?.digest);
-        let digest = digest_of(&image, &tag).or_else(made)?;
-        let platforms = made_for(store, &image, &digest).ok()?;
+        let made = || Some(ExportManifest::for_image(store, &image).ok()?.digest);
+        let digest = repo_digest_for(&image, &tag).or_else(made)?;
+        let platforms = image_platforms(store, &image, &digest).ok()?;
         Some(OwnImage { id: image.id, tag, digest, platforms })
     };
-    Ok(store.own_tags()?.into_iter().filter_map(described).collect())
+    Ok(store.local_only_tags()?.into_iter().filter_map(described).collect())
 }
 
 /// The digest by which an image is known under the name that a tag has.
-fn digest_of(image: &Image, tag: &Reference) -> Option<Digest> {
+fn repo_digest_for(image: &Image, tag: &Reference) -> Option<Digest> {
     image.repo_digests.iter().find(|known| known.name() == tag.name())?.digest().copied()
 }
 
@@ -99,15 +105,15 @@ fn digest_of(image: &Image, tag: &Reference) -> Option<Digest> {
 /// If the store cannot be read or written, or the archive of a layer is missing.
 pub fn pin(store: &ImageStore, name: &Reference) -> Result<Option<Reference>, StoreError> {
     let tag = name.without_digest();
-    let Some(id) = store.id_of(&tag)? else { return Ok(None) };
+    let Some(id) = store.lookup_image_id(&tag)? else { return Ok(None) };
     let image = store.image(&id)?;
-    if let Some(digest) = digest_of(&image, &tag) {
+    if let Some(digest) = repo_digest_for(&image, &tag) {
         return Ok(Some(tag.with_digest(digest)));
     }
-    let work = store.start_work()?;
-    let archives = store.archives_of(&image);
-    store.hold(&work, &Holds { images: [id].into(), blobs: archives, ..Holds::default() })?;
-    let portable = Portable::of(store, &image)?;
+    let work = store.create_work_dir()?;
+    let archives = store.layer_archives(&image);
+    store.protect_from_gc(&work, &GcRoots { images: [id].into(), blobs: archives, ..GcRoots::default() })?;
+    let portable = ExportManifest::for_image(store, &image)?;
     store.put_blob_if_missing(&work, &portable.digest, &portable.bytes, true)?;
     let layers = portable.layers.iter().map(|layer| layer.digest);
     let pinned = tag.only_digest(portable.digest);

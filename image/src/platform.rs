@@ -66,8 +66,8 @@ impl Platform {
             "arm" => 7,
             _ => 0,
         };
-        let wanted = generation(self.variant.as_deref()).unwrap_or(baseline);
-        let offered = generation(offered.variant.as_deref()).unwrap_or(baseline.min(wanted));
+        let wanted = variant_number(self.variant.as_deref()).unwrap_or(baseline);
+        let offered = variant_number(offered.variant.as_deref()).unwrap_or(baseline.min(wanted));
         (offered <= wanted).then_some(offered)
     }
 
@@ -99,7 +99,7 @@ impl Platform {
     }
 }
 
-fn generation(variant: Option<&str>) -> Option<u32> {
+fn variant_number(variant: Option<&str>) -> Option<u32> {
     variant?.trim_start_matches('v').parse().ok()
 }
 

@@ -257,7 +257,7 @@ impl Registries {
             ..WireEntry::default()
         });
         for entry in old.chain(wire.registry) {
-            let (prefix, entry) = Entry::check(path, entry)?;
+            let (prefix, entry) = Entry::from_wire(path, entry)?;
             self.entries.insert(prefix, entry);
         }
         Ok(())
@@ -272,7 +272,7 @@ impl Registries {
             let mirrors = entry.mirrors.iter().map(|mirror| (&mirror.location, mirror.insecure));
             mirrors.chain([(&entry.location, entry.insecure)]).any(|(place, insecure)| insecure && is_it(place))
         });
-        endpoint(registry, insecure || self.docker.is_insecure(registry), false)
+        endpoints_for_location(registry, insecure || self.docker.is_insecure(registry), false)
     }
 
     /// Where to ask for an image, in order: mirrors, then the place itself.
@@ -287,7 +287,7 @@ impl Registries {
         });
         let Some((_, matched, prefix, entry)) = matching.max_by_key(|(length, ..)| *length) else {
             let mut endpoints = self.docker.mirrors_of(reference);
-            endpoints.extend(endpoint(&name, self.docker.is_insecure(reference.domain()), false));
+            endpoints.extend(endpoints_for_location(&name, self.docker.is_insecure(reference.domain()), false));
             return Ok(endpoints);
         };
         if entry.blocked {
@@ -300,17 +300,17 @@ impl Registries {
         let mut endpoints = Vec::new();
         for mirror in &entry.mirrors {
             if if by_digest { mirror.by_digest } else { mirror.by_tag } {
-                endpoints.extend(endpoint(&(mirror.location.clone() + rest), mirror.insecure, true));
+                endpoints.extend(endpoints_for_location(&(mirror.location.clone() + rest), mirror.insecure, true));
             }
         }
         let location = if entry.location.is_empty() { name } else { entry.location.clone() + rest };
-        endpoints.extend(endpoint(&location, entry.insecure, false));
+        endpoints.extend(endpoints_for_location(&location, entry.insecure, false));
         Ok(endpoints)
     }
 }
 
 impl Entry {
-    fn check(path: &Path, wire: WireEntry) -> Result<(String, Entry), RegistriesError> {
+    fn from_wire(path: &Path, wire: WireEntry) -> Result<(String, Entry), RegistriesError> {
         let bad = |reason: String| RegistriesError::BadEntry { path: path.into(), reason };
         let clean = |text: &str, what: &str| {
             let text = text.trim_end_matches('/');
@@ -367,7 +367,7 @@ fn matched_bytes(prefix: &str, reference: &Reference) -> Option<usize> {
 }
 
 /// The endpoints of one place: an insecure one is tried with unverified TLS first, so that passwords are encrypted if possible.
-fn endpoint(location: &str, insecure: bool, is_mirror: bool) -> Vec<Endpoint> {
+fn endpoints_for_location(location: &str, insecure: bool, is_mirror: bool) -> Vec<Endpoint> {
     let (registry, repository) = location.split_once('/').unwrap_or((location, ""));
     let host = if registry == DEFAULT_DOMAIN { DOCKER_HUB } else { registry };
     let schemes: &[Scheme] = if insecure { &[Scheme::HttpsUnverified, Scheme::Http] } else { &[Scheme::Https] };

@@ -13,10 +13,10 @@ use tar::{Builder, EntryType, Header};
 use thiserror::Error;
 
 use crate::digest::{Digest, Hasher};
-use crate::export::Portable;
+use crate::export::ExportManifest;
 use crate::load::{NAME_ANNOTATION, TAG_ANNOTATION, blob_name};
 use crate::reference::Reference;
-use crate::store::{Holds, Image, ImageStore, IoContext, Lease, StoreError};
+use crate::store::{GcRoots, Image, ImageStore, IoContext, Lease, StoreError};
 
 const BUFFER_BYTES: usize = 1 << 20;
 const BLOCK: u64 = 512;
@@ -61,7 +61,7 @@ impl SavedImage {
     /// As [`ImageStore::resolve`].
     pub fn find(store: &ImageStore, word: &str) -> Result<Vec<SavedImage>, StoreError> {
         let tags = match Reference::repository(word) {
-            Some(repository) => store.tags_of(&repository)?,
+            Some(repository) => store.repository_tags(&repository)?,
             None => Vec::new(),
         };
         if tags.is_empty() {
@@ -82,12 +82,12 @@ impl SavedImage {
 /// # Errors
 /// See [`SaveError`]. After an error, the output is not a valid archive.
 pub fn save(store: &ImageStore, images: &[SavedImage], output: impl Write) -> Result<(), SaveError> {
-    let work = store.start_work()?;
-    let blobs = images.iter().flat_map(|saved| store.archives_of(&saved.image)).collect();
-    store.hold(&work, &Holds { blobs, ..Holds::default() })?;
-    let mut contents: BTreeMap<crate::ImageId, (Portable, Vec<Reference>)> = BTreeMap::new();
+    let work = store.create_work_dir()?;
+    let blobs = images.iter().flat_map(|saved| store.layer_archives(&saved.image)).collect();
+    store.protect_from_gc(&work, &GcRoots { blobs, ..GcRoots::default() })?;
+    let mut contents: BTreeMap<crate::ImageId, (ExportManifest, Vec<Reference>)> = BTreeMap::new();
     for SavedImage { image, names, .. } in images {
-        let portable = Portable::of(store, image)?;
+        let portable = ExportManifest::for_image(store, image)?;
         let (_, known) = contents.entry(image.id).or_insert((portable, Vec::new()));
         known.extend(names.iter().cloned());
         known.sort();
@@ -98,15 +98,15 @@ pub fn save(store: &ImageStore, images: &[SavedImage], output: impl Write) -> Re
         blobs.insert(portable.digest, Some(&portable.bytes));
         blobs.extend(portable.layers.iter().chain([&portable.config]).map(|blob| (blob.digest, None)));
     }
-    let mut archive = Archive { output };
-    archive.directory("blobs/")?;
+    let mut archive = TarWriter { output };
+    archive.write_directory("blobs/")?;
     let algorithms: BTreeSet<&str> = blobs.keys().map(Digest::algorithm).collect();
-    algorithms.iter().try_for_each(|algorithm| archive.directory(&format!("blobs/{algorithm}/")))?;
+    algorithms.iter().try_for_each(|algorithm| archive.write_directory(&format!("blobs/{algorithm}/")))?;
     for (digest, bytes) in blobs {
         let name = blob_name(&digest);
         match bytes {
-            Some(bytes) => archive.document(&name, bytes)?,
-            None => archive.blob(store, &digest, &name)?,
+            Some(bytes) => archive.write_document(&name, bytes)?,
+            None => archive.write_blob(store, &digest, &name)?,
         }
     }
     let manifests: Vec<Value> =
@@ -116,15 +116,15 @@ pub fn save(store: &ImageStore, images: &[SavedImage], output: impl Write) -> Re
         "mediaType": "application/vnd.oci.image.index.v1+json",
         "manifests": manifests,
     });
-    archive.document("index.json", index.to_string().as_bytes())?;
+    archive.write_document("index.json", index.to_string().as_bytes())?;
     let entries: Value = contents.values().map(|(portable, names)| docker_entry(portable, names)).collect();
-    archive.document("manifest.json", entries.to_string().as_bytes())?;
-    archive.document("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)?;
+    archive.write_document("manifest.json", entries.to_string().as_bytes())?;
+    archive.write_document("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)?;
     archive.finish()
 }
 
 /// One entry for each name, or one without any.
-fn index_entries(portable: &Portable, names: &[Reference]) -> Vec<Value> {
+fn index_entries(portable: &ExportManifest, names: &[Reference]) -> Vec<Value> {
     let entry = json!({"mediaType": portable.media_type, "digest": portable.digest, "size": portable.bytes.len()});
     if names.is_empty() {
         return vec![entry];
@@ -137,7 +137,7 @@ fn index_entries(portable: &Portable, names: &[Reference]) -> Vec<Value> {
     names.iter().map(named).collect()
 }
 
-fn docker_entry(portable: &Portable, names: &[Reference]) -> Value {
+fn docker_entry(portable: &ExportManifest, names: &[Reference]) -> Value {
     let layers: Vec<String> = portable.layers.iter().map(|layer| blob_name(&layer.digest)).collect();
     let names: Option<Vec<String>> = (!names.is_empty()).then(|| names.iter().map(Reference::familiar).collect());
     json!({"Config": blob_name(&portable.config.digest), "RepoTags": names, "Layers": layers})
@@ -165,11 +165,11 @@ pub(crate) fn padding(size: u64) -> u64 {
 }
 
 /// A tar archive that is being written.
-struct Archive<W> {
+struct TarWriter<W> {
     output: W,
 }
 
-impl<W: Write> Archive<W> {
+impl<W: Write> TarWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> Result<(), SaveError> {
         self.output.write_all(bytes).map_err(SaveError::Write)
     }
@@ -182,22 +182,22 @@ impl<W: Write> Archive<W> {
         self.write(&[0; BLOCK as usize][..padding(size) as usize])
     }
 
-    fn directory(&mut self, name: &str) -> Result<(), SaveError> {
+    fn write_directory(&mut self, name: &str) -> Result<(), SaveError> {
         self.header(name, EntryType::Directory, 0o755, 0)
     }
 
-    fn document(&mut self, name: &str, bytes: &[u8]) -> Result<(), SaveError> {
+    fn write_document(&mut self, name: &str, bytes: &[u8]) -> Result<(), SaveError> {
         self.header(name, EntryType::Regular, 0o644, bytes.len() as u64)?;
         self.write(bytes)?;
         self.padding(bytes.len() as u64)
     }
 
-    fn blob(&mut self, store: &ImageStore, digest: &Digest, name: &str) -> Result<(), SaveError> {
+    fn write_blob(&mut self, store: &ImageStore, digest: &Digest, name: &str) -> Result<(), SaveError> {
         let path = store.blob_path(digest);
         let mut file = File::open(&path).during("open", &path)?;
         let size = file.metadata().during("examine", &path)?.len();
         self.header(name, EntryType::Regular, 0o644, size)?;
-        let mut hasher = Hasher::like(digest);
+        let mut hasher = Hasher::matching(digest);
         let mut buffer = vec![0; BUFFER_BYTES];
         let mut left = size;
         while left > 0 {
@@ -236,7 +236,7 @@ mod tests {
     impl Write for Busy<'_> {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             if self.written.is_empty() {
-                let work = self.store.start_work().unwrap();
+                let work = self.store.create_work_dir().unwrap();
                 let packed = work.path().join("packed");
                 std::fs::write(&packed, "packed").unwrap();
                 self.store.repack_layer(&self.layer, Digest::of(b"packed"), &packed).unwrap();
@@ -262,7 +262,7 @@ mod tests {
         let images = SavedImage::find(&store, "app").unwrap();
         let mut output = Busy { store: &store, layer, written: Vec::new() };
         save(&store, &images, &mut output).unwrap();
-        assert_eq!(store.blob_of(&layer), Some(Digest::of(b"packed")));
+        assert_eq!(store.layer_blob_digest(&layer), Some(Digest::of(b"packed")));
         store.prune(false, &|_| Vec::new()).unwrap();
         assert!(!store.blob_path(&layer).exists());
     }

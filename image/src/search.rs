@@ -3,7 +3,7 @@
 use crate::pull::{PullError, PullOptions};
 use crate::reference::DEFAULT_DOMAIN;
 use crate::registries::{DOCKER_HUB, Endpoint};
-use crate::registry::Found;
+use crate::registry::SearchResult;
 
 /// Where Docker Hub is searched.
 const DOCKER_HUB_SEARCH: &str = "index.docker.io";
@@ -12,8 +12,8 @@ const DOCKER_HUB_SEARCH: &str = "index.docker.io";
 ///
 /// # Errors
 /// See [`PullError`].
-pub async fn search(term: &str, limit: u32, options: &PullOptions) -> Result<Vec<Found>, PullError> {
-    let (registry, words) = split(term);
+pub async fn search(term: &str, limit: u32, options: &PullOptions) -> Result<Vec<SearchResult>, PullError> {
+    let (registry, words) = split_search_term(term);
     // The repository is a placeholder: only the registry's endpoints are needed.
     let any = format!("{registry}/library/any").parse().map_err(PullError::Name)?;
     let mut places = options.registries.endpoints(&any).map_err(PullError::Registries)?;
@@ -28,7 +28,7 @@ pub async fn search(term: &str, limit: u32, options: &PullOptions) -> Result<Vec
 }
 
 /// Splits a search term into registry and query, by Docker's rule for registry prefixes.
-fn split(term: &str) -> (&str, &str) {
+fn split_search_term(term: &str) -> (&str, &str) {
     let (registry, words) = match term.split_once('/') {
         Some((first, rest)) if first.contains(['.', ':']) || first == "localhost" => (first, rest),
         _ => (DEFAULT_DOMAIN, term),
@@ -49,7 +49,7 @@ mod tests {
             ("localhost/a/b", ("localhost", "a/b")),
             ("quay.io/a", ("quay.io", "a")),
         ] {
-            assert_eq!(split(term), expected);
+            assert_eq!(split_search_term(term), expected);
         }
     }
 }

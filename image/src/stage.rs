@@ -20,9 +20,9 @@ use rustix::fs::{Advice, fadvise};
 
 use crate::digest::{Digest, Hasher};
 use crate::store::{ImageStore, IoContext, LayerRecord, StoreError};
-use crate::unpack::{Decoded, PieceReader, UnpackError, decode, pieces, unpack};
+use crate::unpack::{ChunkReader, Decoded, UnpackError, chunk_channel, decode, unpack};
 
-/// An [`Incoming::eager`] copy starts writeback every this many bytes.
+/// An [`LayerStream::with_eager_writeback`] copy starts writeback every this many bytes.
 const WRITEBACK_BYTES: u64 = 8 << 20;
 
 /// Why a stream did not become a layer.
@@ -49,7 +49,7 @@ impl From<StoreError> for StageError {
 }
 
 /// The compressed stream while it is read: hashed, and copied into a file unless it comes from the store.
-pub(crate) struct Incoming<R> {
+pub(crate) struct LayerStream<R> {
     source: R,
     copy: Option<(File, PathBuf)>,
     expected: Option<Digest>,
@@ -61,20 +61,20 @@ pub(crate) struct Incoming<R> {
     failure: Option<StageError>,
 }
 
-impl<R: Read> Incoming<R> {
+impl<R: Read> LayerStream<R> {
     /// `expected` is the digest that it should have, if it is known. `consumed` tells others how many bytes were read.
     pub(crate) fn new(
         source: R,
         copy: Option<&Path>,
         expected: Option<&Digest>,
         consumed: Arc<AtomicU64>,
-    ) -> Result<Incoming<R>, StoreError> {
+    ) -> Result<LayerStream<R>, StoreError> {
         let copy = match copy {
             Some(path) => Some((File::create(path).during("create", path)?, path.to_owned())),
             None => None,
         };
-        let hasher = expected.map_or_else(Hasher::new, Hasher::like);
-        Ok(Incoming {
+        let hasher = expected.map_or_else(Hasher::new, Hasher::matching);
+        Ok(LayerStream {
             source,
             copy,
             expected: expected.copied(),
@@ -87,11 +87,11 @@ impl<R: Read> Incoming<R> {
     }
 
     /// Starts writeback of the copy while the rest is hashed and unpacked. For callers that sync at the end.
-    pub(crate) fn eager(self) -> Self {
+    pub(crate) fn with_eager_writeback(self) -> Self {
         Self { written_back: Some(0), ..self }
     }
 
-    fn keep(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
+    fn write_copy(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
         let Some((file, path)) = &mut self.copy else { return Ok(()) };
         if let Some(from) = self.written_back.filter(|from| self.received >= from + WRITEBACK_BYTES) {
             // Linux starts writeback of the dirty range without waiting (posix_fadvise(2)). The later sync reports any
@@ -103,10 +103,10 @@ impl<R: Read> Incoming<R> {
     }
 }
 
-impl<R: Read> Read for Incoming<R> {
+impl<R: Read> Read for LayerStream<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let (copy_of_error, failure) = match self.source.read(buffer) {
-            Ok(count) => match self.keep(&buffer[..count]) {
+            Ok(count) => match self.write_copy(&buffer[..count]) {
                 Ok(()) => {
                     self.hasher.update(&buffer[..count]);
                     self.received += count as u64;
@@ -125,7 +125,7 @@ impl<R: Read> Read for Incoming<R> {
 
 /// An unpacked layer that is not yet installed in the store.
 #[derive(Debug)]
-pub(crate) struct Staged {
+pub(crate) struct StagedLayer {
     /// The digest of the stream as it came.
     pub(crate) blob: Digest,
     /// The digest of the archive in it.
@@ -138,7 +138,7 @@ pub(crate) struct Staged {
 
 /// Unpacks a stream into a freshly created directory. If several things fail, the root cause is returned, in this
 /// order: disk, digest, compression, archive.
-pub(crate) fn stage(incoming: &mut Incoming<impl Read>, directory: &Path) -> Result<Staged, StageError> {
+pub(crate) fn stage(incoming: &mut LayerStream<impl Read>, directory: &Path) -> Result<StagedLayer, StageError> {
     let root = directory.join("diff");
     // An earlier attempt with a damaged blob may have left a partial tree.
     if directory.exists() {
@@ -146,7 +146,7 @@ pub(crate) fn stage(incoming: &mut Incoming<impl Read>, directory: &Path) -> Res
     }
     fs::create_dir_all(&root).during("create directory", &root)?;
     let (decoded, unpacked) = std::thread::scope(|scope| {
-        let (sender, reader) = pieces();
+        let (sender, reader) = chunk_channel();
         let root = &root;
         let unpacking = std::thread::Builder::new().spawn_scoped(scope, move || unpack_pieces(reader, root));
         let unpacking = unpacking.during("start a thread for", root)?;
@@ -174,15 +174,15 @@ pub(crate) fn stage(incoming: &mut Incoming<impl Read>, directory: &Path) -> Res
         Decoded::Abandoned => return Err(StageError::Interrupted),
     };
     let copy = incoming.copy.as_ref().map(|(_, path)| path.clone());
-    Ok(Staged { blob, diff_id, size, directory: directory.to_owned(), copy })
+    Ok(StagedLayer { blob, diff_id, size, directory: directory.to_owned(), copy })
 }
 
 /// The reader is dropped when unpacking ends, so that the sender notices.
-fn unpack_pieces(reader: PieceReader, root: &Path) -> Result<u64, UnpackError> {
+fn unpack_pieces(reader: ChunkReader, root: &Path) -> Result<u64, UnpackError> {
     unpack(reader, root)
 }
 
-impl Staged {
+impl StagedLayer {
     /// Moves blob and layer into the store. The caller holds the layer's lock.
     pub(crate) fn install(&self, store: &ImageStore) -> Result<(), StoreError> {
         if let Some(copy) = &self.copy {
@@ -199,7 +199,7 @@ impl Staged {
         store.install_layer(&self.directory, record)
     }
 
-    /// As [`Staged::install`], but takes the layer's lock, waiting for concurrent fetches. If the layer exists by then,
+    /// As [`StagedLayer::install`], but takes the layer's lock, waiting for concurrent fetches. If the layer exists by then,
     /// only a missing archive is added.
     pub(crate) fn install_if_missing(&self, store: &ImageStore) -> Result<(), StoreError> {
         let _lock = store.lock_layer(&self.diff_id)?;

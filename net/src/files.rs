@@ -39,9 +39,9 @@ use crate::model::Family;
 use crate::model::ids::{NetworkId, SandboxId};
 
 /// The timeout for the network lock: even large changes take only seconds.
-const PATIENCE: Duration = Duration::from_secs(30);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest time that a busy lock holder yields to waiters, as there may always be one.
-const COURTESY: Duration = Duration::from_secs(1);
+const YIELD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Containers start and stop by the hundred and wait in their own queues, so a balancer update waits for one container
 /// of each queue, not for all.
@@ -100,11 +100,11 @@ impl NetPaths {
         self.sandboxes().join(format!("{id}.json"))
     }
 
-    pub(crate) fn known(&self) -> PathBuf {
+    pub(crate) fn sandbox_cache(&self) -> PathBuf {
         self.run_root.join("net/known.json")
     }
 
-    pub(crate) fn landmarks(&self) -> PathBuf {
+    pub(crate) fn fingerprint(&self) -> PathBuf {
         self.run_root.join("net/landmarks.json")
     }
 
@@ -112,7 +112,7 @@ impl NetPaths {
         self.run_root.join("net/node.json")
     }
 
-    pub(crate) fn brief(&self) -> PathBuf {
+    pub(crate) fn node_summary(&self) -> PathBuf {
         self.run_root.join("net/brief.json")
     }
 
@@ -129,22 +129,22 @@ impl NetPaths {
     }
 
     /// There once the kernel has refused rules for bridges.
-    pub(crate) fn unguarded(&self) -> PathBuf {
+    pub(crate) fn no_bridge_rules_marker(&self) -> PathBuf {
         self.run_root.join("net/unguarded")
     }
 
     /// There once the kernel has refused time-outs of single services.
-    pub(crate) fn untimed(&self) -> PathBuf {
+    pub(crate) fn no_service_timeouts_marker(&self) -> PathBuf {
         self.run_root.join("net/untimed")
     }
 
     /// Exists once the user has been warned about what blocks container traffic.
-    pub(crate) fn warned(&self) -> PathBuf {
+    pub(crate) fn warned_marker(&self) -> PathBuf {
         self.run_root.join("net/warned")
     }
 
     /// There once something below the overlays was found to spoil checksums: that is the machine's, and outlives a reboot.
-    pub(crate) fn checksums(&self) -> PathBuf {
+    pub(crate) fn bad_checksums_marker(&self) -> PathBuf {
         self.networks().join(".checksums")
     }
 
@@ -167,77 +167,77 @@ impl NetPaths {
     ///
     /// # Errors
     /// [`Error::Busy`]: the holder is stuck, and would block every container.
-    pub(crate) fn hold(&self) -> Result<FileLock> {
-        self.hold_within(PATIENCE)
+    pub(crate) fn acquire_lock(&self) -> Result<FileLock> {
+        self.acquire_lock_within(LOCK_TIMEOUT)
     }
 
     /// Takes the lock after waiting in a queue.
-    pub(crate) fn hold_after(&self, queue: Queue) -> Result<(FileLock, Option<FileLock>)> {
+    pub(crate) fn acquire_lock_queued(&self, queue: Queue) -> Result<(FileLock, Option<FileLock>)> {
         let queue = self.queue(queue);
         // The queue only orders waiters: if it is stuck, the lock's own error names the holder.
-        let place = FileLock::exclusive_within(&queue, PATIENCE / 2, is_stuck(&queue)).unwrap_or_default();
-        let held = self.hold()?;
-        begin_turn(&queue);
+        let place = FileLock::exclusive_within(&queue, LOCK_TIMEOUT / 2, stall_detector(&queue)).unwrap_or_default();
+        let held = self.acquire_lock()?;
+        mark_acquired(&queue);
         Ok((held, place))
     }
 
     /// When a member of the queue last acquired the lock.
-    pub(crate) fn last_turn_in(&self, queue: Queue) -> Option<SystemTime> {
-        last_turn(&self.queue(queue))
+    pub(crate) fn queue_last_acquired_at(&self, queue: Queue) -> Option<SystemTime> {
+        last_acquired_at(&self.queue(queue))
     }
 
-    /// As [`Self::hold`], but returns `None` if the lock is taken.
-    pub(crate) fn hold_if_free(&self) -> Result<Option<FileLock>> {
+    /// As [`Self::acquire_lock`], but returns `None` if the lock is taken.
+    pub(crate) fn try_acquire_lock(&self) -> Result<Option<FileLock>> {
         let path = self.lock();
-        Ok(FileLock::attempt(&path)?.inspect(|_| begin_turn(&path)))
+        Ok(FileLock::attempt(&path)?.inspect(|_| mark_acquired(&path)))
     }
 
     /// Whether the lock is held for longer than a caller that can do without it should wait.
-    pub(crate) fn is_held_up(&self) -> bool {
-        self.hold_within(PATIENCE / 10).is_err()
+    pub(crate) fn is_lock_stalled(&self) -> bool {
+        self.acquire_lock_within(LOCK_TIMEOUT / 10).is_err()
     }
 
     /// Lets waiters go first. For a caller that has just released the lock and would otherwise retake it before they
     /// wake.
-    pub(crate) fn give_way(&self) {
-        self.give_way_within(COURTESY);
+    pub(crate) fn yield_to_waiters(&self) {
+        self.yield_to_waiters_within(YIELD_TIMEOUT);
     }
 
-    fn give_way_within(&self, courtesy: Duration) {
+    fn yield_to_waiters_within(&self, courtesy: Duration) {
         if let Err(failure) = FileLock::existing_within(&self.waiting(), courtesy) {
             tracing::debug!(%failure, "cannot check for lock waiters");
         }
     }
 
-    fn hold_within(&self, patience: Duration) -> Result<FileLock> {
+    fn acquire_lock_within(&self, patience: Duration) -> Result<FileLock> {
         let path = self.lock();
         let _waiting = FileLock::shared(&self.waiting())?;
-        let Some(lock) = FileLock::exclusive_within(&path, patience, is_stuck(&path))? else {
+        let Some(lock) = FileLock::exclusive_within(&path, patience, stall_detector(&path))? else {
             let holder = FileLock::holder(&path);
             let holder = holder.map_or_else(|| "another process".to_owned(), |process| format!("process {process}"));
             return Err(Error::Busy { holder, seconds: patience.as_secs() });
         };
-        begin_turn(&path);
+        mark_acquired(&path);
         Ok(lock)
     }
 }
 
 /// Signals to waiters that the lock has a new holder, by updating the file's mtime.
-fn begin_turn(lock: &Path) {
+fn mark_acquired(lock: &Path) {
     fs::write(lock, []).ok();
 }
 
 /// Returns a check for whether the lock has had no new holder since the last check. A long wait for many successive
 /// holders does not count as stuck.
-fn is_stuck(lock: &Path) -> impl FnMut() -> bool {
-    let mut known = last_turn(lock);
+fn stall_detector(lock: &Path) -> impl FnMut() -> bool {
+    let mut known = last_acquired_at(lock);
     move || {
-        let last = last_turn(lock);
+        let last = last_acquired_at(lock);
         std::mem::replace(&mut known, last) == last
     }
 }
 
-fn last_turn(lock: &Path) -> Option<SystemTime> {
+fn last_acquired_at(lock: &Path) -> Option<SystemTime> {
     fs::metadata(lock).and_then(|file| file.modified()).ok()
 }
 
@@ -252,9 +252,9 @@ pub(crate) fn store_volatile<T: Serialize>(path: &Path, value: &T) -> Result<()>
 }
 
 /// The same, unless the file already has this content.
-pub(crate) fn store_news<T: Serialize>(path: &Path, value: &T) -> Result<()> {
+pub(crate) fn store_if_changed<T: Serialize>(path: &Path, value: &T) -> Result<()> {
     make_parent(path)?;
-    Ok(files::store_news(path, value, Durability::Volatile)?)
+    Ok(files::store_if_changed(path, value, Durability::Volatile)?)
 }
 
 fn replace<T: Serialize>(path: &Path, value: &T, durability: Durability) -> Result<()> {
@@ -268,7 +268,7 @@ fn make_parent(path: &Path) -> Result<()> {
 }
 
 /// Names of what is in a directory, in order. No directory: nothing.
-pub(crate) fn names_in(directory: &Path) -> Result<Vec<String>> {
+pub(crate) fn list_directory(directory: &Path) -> Result<Vec<String>> {
     let failed = || FileError::context("read", directory);
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
@@ -296,12 +296,12 @@ mod tests {
         let directory = tempfile::tempdir_in("/dev/shm").unwrap();
         let paths = NetPaths::new(directory.path(), directory.path());
         fs::create_dir(directory.path().join("net")).unwrap();
-        let held = paths.hold().unwrap();
-        let failure = paths.hold_within(Duration::from_millis(1)).unwrap_err();
+        let held = paths.acquire_lock().unwrap();
+        let failure = paths.acquire_lock_within(Duration::from_millis(1)).unwrap_err();
         let begin = format!("process {} has been changing", std::process::id());
         assert!(failure.is_retryable() && failure.to_string().starts_with(&begin), "{failure}");
         drop(held);
-        assert!(paths.hold_within(Duration::from_secs(60)).is_ok());
+        assert!(paths.acquire_lock_within(Duration::from_secs(60)).is_ok());
     }
 
     #[test]
@@ -309,18 +309,18 @@ mod tests {
         let directory = tempfile::tempdir_in("/dev/shm").unwrap();
         let paths = NetPaths::new(directory.path(), directory.path());
         fs::create_dir(directory.path().join("net")).unwrap();
-        let (held, had_turn) = (paths.hold().unwrap(), AtomicBool::new(false));
+        let (held, had_turn) = (paths.acquire_lock().unwrap(), AtomicBool::new(false));
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                let _lock = paths.hold().unwrap();
+                let _lock = paths.acquire_lock().unwrap();
                 had_turn.store(true, Ordering::SeqCst);
             });
             while FileLock::attempt(&paths.waiting()).unwrap().is_some() {
                 std::thread::yield_now();
             }
             drop(held);
-            paths.give_way_within(Duration::from_secs(60));
-            let _lock = paths.hold().unwrap();
+            paths.yield_to_waiters_within(Duration::from_secs(60));
+            let _lock = paths.acquire_lock().unwrap();
             assert!(had_turn.load(Ordering::SeqCst));
         });
     }
@@ -330,16 +330,16 @@ mod tests {
         let directory = tempfile::tempdir_in("/dev/shm").unwrap();
         let paths = NetPaths::new(directory.path(), directory.path());
         fs::create_dir(directory.path().join("net")).unwrap();
-        let (held, place) = paths.hold_after(Queue::Leaving).unwrap();
+        let (held, place) = paths.acquire_lock_queued(Queue::Leaving).unwrap();
         let queue = format!(":{} ", fs::metadata(paths.queue(Queue::Leaving)).unwrap().ino());
         std::thread::scope(|scope| {
-            let next = scope.spawn(|| drop(paths.hold_after(Queue::Leaving).unwrap()));
+            let next = scope.spawn(|| drop(paths.acquire_lock_queued(Queue::Leaving).unwrap()));
             let waits = |line: &str| line.contains("->") && line.contains(&queue);
             while !fs::read_to_string("/proc/locks").unwrap().lines().any(waits) && !next.is_finished() {
                 std::thread::yield_now();
             }
             drop(held);
-            let _locks = paths.hold_after(Queue::Joining).unwrap();
+            let _locks = paths.acquire_lock_queued(Queue::Joining).unwrap();
             assert!(!next.is_finished());
             drop(place);
         });
@@ -353,8 +353,8 @@ mod tests {
         let file = fs::File::create(paths.lock()).unwrap();
         let is_seen = |hold: &dyn Fn() -> Option<FileLock>| {
             file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
-            hold().is_some() && last_turn(&paths.lock()) > Some(SystemTime::UNIX_EPOCH)
+            hold().is_some() && last_acquired_at(&paths.lock()) > Some(SystemTime::UNIX_EPOCH)
         };
-        assert!(is_seen(&|| paths.hold().ok()) && is_seen(&|| paths.hold_if_free().unwrap()));
+        assert!(is_seen(&|| paths.acquire_lock().ok()) && is_seen(&|| paths.try_acquire_lock().unwrap()));
     }
 }

@@ -29,19 +29,25 @@ mod state;
 pub use error::{Error, Result};
 pub use files::NetPaths;
 pub use host::rootless::is_network_closed;
+#[allow(deprecated)]
 pub use kernel::descriptors::have_descriptors;
+pub use kernel::descriptors::raise_open_file_limit;
 pub use kernel::move_links::move_links;
 pub use kernel::netns::in_namespace;
 pub use model::endpoints::Endpoints;
 pub use model::ids::{MacAddress, NetworkId, SandboxId, ServiceId};
+#[allow(deprecated)]
+pub use model::intent::NumberedSeal;
+#[allow(deprecated)]
+pub use model::intent::SealedPeer;
 pub use model::intent::{
-    Balance, DnsPorts, EndpointIntent, NetworkRef, NodeIntent, NumberedSeal, OverlayEndpoint, OverlayIntent,
-    PortMapping, PublishedPort, SandboxIntent, Seal, SealedPeer, ServiceIntent,
+    Balance, DnsPorts, EncryptedPeer, EndpointIntent, NetworkRef, NodeIntent, NumberedEspKey, OverlayEndpoint,
+    OverlayIntent, PortMapping, PublishedPort, SandboxIntent, Seal, ServiceIntent,
 };
 pub use model::ipam::Pool;
 pub use model::ipv6::{Ipv6Pool, unique_local_subnet};
 pub use model::macvlan::{Parent, Sharing, Vlan};
-pub use model::names::{GATEWAY_BRIDGE, mac_of, of_network as name_of_network};
+pub use model::names::{GATEWAY_BRIDGE, canonical_network_name as name_of_network, mac_of};
 pub use model::network::{NetworkDefinition, NetworkDriver};
 pub use model::results::{
     Backend, BoundPort, DisplacedPort, Endpoint, EndpointView, Finding, Ipv6Leg, NetworkView, NodeFailure, NodeReport,
@@ -49,9 +55,11 @@ pub use model::results::{
 };
 pub use model::services::Services;
 pub use net::Net;
+#[allow(deprecated)]
 pub use ports::ipv6_listeners::Doors;
+pub use ports::ipv6_listeners::Ipv6Listeners;
 pub use ports::reservation::{HeldPorts, HostPort};
-pub use ports::userland_proxy::lead as lead_to_ports;
+pub use ports::userland_proxy::run_userland_proxy as lead_to_ports;
 pub use reconcile::observe::is_device;
 pub use skep_common::PortProtocol;
 pub use state::store::{NetworkSpec, NetworkStore};

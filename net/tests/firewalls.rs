@@ -197,7 +197,7 @@ fn what_a_container_does_to_its_own_link_is_no_damage() {
         let inside = |line: &str| in_namespace(&web.namespace, || run("sh", &["-c", line])).unwrap();
         for change in ["ip link set eth0 down mtu 1300", "ip link set eth0 name wan"] {
             inside(change);
-            machine.net.look_after().unwrap();
+            machine.net.repair_if_damaged().unwrap();
             assert!(inside("ip link").contains("mtu 1300"), "{change}");
         }
     });

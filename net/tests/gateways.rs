@@ -214,6 +214,6 @@ fn an_address_on_the_loopback_has_the_mtu_of_the_way_out() {
         run("ip", &["link", "set", "up0", "mtu", "1400"]);
         run("ip", &["route", "replace", "default", "via", "192.0.2.9"]);
         run("ip", &["addr", "add", "198.51.100.1/32", "dev", "lo"]);
-        assert_eq!(machine.net.surroundings(Ipv4Addr::new(198, 51, 100, 1)).unwrap().underlay_mtu, Some(1400));
+        assert_eq!(machine.net.underlay_info(Ipv4Addr::new(198, 51, 100, 1)).unwrap().underlay_mtu, Some(1400));
     });
 }

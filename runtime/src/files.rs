@@ -43,7 +43,7 @@ pub(crate) fn store<T: Serialize>(path: &Path, value: &T) -> Result<()> {
 }
 
 /// As [`store`], but not safe from a power cut: for what a reboot makes worthless, and for what is written again soon.
-pub(crate) fn store_for_now<T: Serialize>(path: &Path, value: &T) -> Result<()> {
+pub(crate) fn store_volatile<T: Serialize>(path: &Path, value: &T) -> Result<()> {
     Ok(common::store(path, value, Durability::Volatile)?)
 }
 
@@ -58,7 +58,7 @@ pub(crate) fn replace(path: &Path, text: &[u8], mode: u32) -> Result<()> {
 }
 
 /// As [`replace`], but not safe from a power cut.
-pub(crate) fn replace_for_now(path: &Path, text: &[u8], mode: u32) -> Result<()> {
+pub(crate) fn replace_volatile(path: &Path, text: &[u8], mode: u32) -> Result<()> {
     Ok(common::replace(path, text, mode, Durability::Volatile)?)
 }
 

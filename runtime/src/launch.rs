@@ -95,7 +95,7 @@ impl Launch {
     /// The file cannot be written.
     pub(crate) fn store(&self, paths: &ContainerPaths) -> Result<()> {
         if !self.is_legacy {
-            return files::store_for_now(&paths.launch(), self);
+            return files::store_volatile(&paths.launch(), self);
         }
         let path = paths.legacy_launch();
         let mut document =
@@ -105,7 +105,7 @@ impl Launch {
         {
             fields.insert("sandbox".to_owned(), container);
         }
-        files::store_for_now(&path, &document)
+        files::store_volatile(&path, &document)
     }
 }
 

@@ -59,6 +59,8 @@ pub use logs::reader::{LogOptions, LogRead, LogReader};
 pub use logs::settings::LOG_DRIVERS;
 pub use records::details::{ContainerDetails, ContainerFiles};
 pub use records::list::ContainerSummary;
+pub use records::name_generator::generate_name;
+#[allow(deprecated)]
 pub use records::name_generator::made_up_name;
 pub use records::roots::Roots;
 pub use records::volumes::{Volume, Volumes};

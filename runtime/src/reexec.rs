@@ -8,7 +8,7 @@
 //! | `__ports ROOT RUN_ROOT CGROUP_PARENT ID` | a shim, for an ordinary user, or for clients over IPv6 | [`crate::shim::ports`] |
 //! | `__socket ROOT RUN_ROOT CGROUP_PARENT ID` | `start`, if the API socket is mounted | [`crate::docker_paths::activator`] |
 //! | `__keeper ROOT RUN_ROOT` | the first command of an ordinary user | [`crate::rootless`] |
-//! | `__compress FILE` | whoever has rotated it | [`crate::logs::file`] |
+//! | `__compress FILE` | the process that rotated it | [`crate::logs::file`] |
 //! | `-- PROGRAM ARGUMENT…`, called `/sbin/docker-init` | a container's first process | [`crate::kernel::init`] |
 
 use std::ffi::OsString;
@@ -32,7 +32,7 @@ use crate::{rootless, shim};
 pub fn dispatch() -> Option<i32> {
     // If this fails, the long-lived helpers still close them.
     sys::set_close_on_exec_from(3).ok();
-    sys::heed_children();
+    sys::reset_sigchld();
     let mut arguments = std::env::args_os();
     if arguments.next().is_some_and(|name| name == init::NAME) {
         return Some(init::main(arguments));

@@ -21,13 +21,13 @@ use crate::files::{self, FileLock};
 use crate::kernel::cgroup::{self, Hierarchy};
 use crate::records::config::{ContainerRecord, MountPoint, MountType};
 use crate::records::docker_settings::address_pools;
-use crate::records::list::Kept;
+use crate::records::list::CachedContainer;
 use crate::records::roots::{ContainerPaths, Roots, cgroup_below_root};
 use crate::records::state::ContainerState;
 use crate::records::volumes::Volumes;
 
 /// How long a command waits for another one that changes the same container.
-const LOCK_PATIENCE: Duration = Duration::from_secs(60);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The containers of one node.
 #[derive(Debug, Clone)]
@@ -35,19 +35,19 @@ pub struct Runtime {
     roots: Roots,
     images: ImageStore,
     net: Net,
-    pub(crate) known: Arc<Known>,
+    pub(crate) known: Arc<RuntimeCache>,
 }
 
 /// This process's cache of the containers and of host facts.
 #[derive(Debug, Default)]
-pub(crate) struct Known {
-    pub(crate) containers: Cache<Kept>,
+pub(crate) struct RuntimeCache {
+    pub(crate) containers: Cache<CachedContainer>,
     ids: Cache<Vec<String>>,
     run_ids: Cache<Vec<String>>,
     hierarchies: OnceLock<Vec<Hierarchy>>,
 }
 
-impl Known {
+impl RuntimeCache {
     /// The host's cgroup hierarchies. Cached because they come from mountinfo, which grows with the number of
     /// containers.
     pub(crate) fn hierarchies(&self) -> Result<Vec<Hierarchy>> {
@@ -85,7 +85,7 @@ impl Runtime {
             run_root: absolute(&roots.run_root)?,
             cgroup_parent: cgroup_below_root(&roots.cgroup_parent)?,
         };
-        roots.claim()?;
+        roots.ensure_owned_directories()?;
         for directory in [&roots.containers(), &roots.names(), &roots.volumes(), &roots.run_containers()] {
             files::make_directory(directory)?;
         }
@@ -166,7 +166,7 @@ impl Runtime {
                 return Err(error);
             }
             // That may last, and an agent has to learn that its task has ended.
-            let found = self.load(&id)?.map(|(record, state)| (record, self.unhealed(&id, state)));
+            let found = self.load(&id)?.map(|(record, state)| (record, self.unrepaired_state(&id, state)));
             return found.filter(|(_, state)| !state.status.is_active()).ok_or(error);
         }
         match self.load(&id)? {
@@ -249,7 +249,7 @@ impl Runtime {
     /// Takes the lock that is needed to change the container.
     pub(crate) fn lock(&self, id: &str) -> Result<FileLock> {
         let path = self.paths(id).lock();
-        match FileLock::existing_within(&path, LOCK_PATIENCE) {
+        match FileLock::existing_within(&path, LOCK_TIMEOUT) {
             Ok(Some(lock)) => Ok(lock),
             Ok(None) => Err(Error::Busy(id.to_owned())),
             Err(error) if error.is_not_found() => Err(Error::NoSuchContainer(id.to_owned())),
@@ -259,7 +259,7 @@ impl Runtime {
 
     /// The container that has this name, if it exists (or is being created).
     pub(crate) fn name_owner(&self, name: &str) -> Option<String> {
-        self.name_holder(name).filter(|id| self.goes_by(id, name))
+        self.name_holder(name).filter(|id| self.is_current_name(id, name))
     }
 
     /// The container that a name is reserved for, if it exists (or is being created).
@@ -270,7 +270,7 @@ impl Runtime {
     }
 
     /// Whether a container has no other name than this one, as far as it is known.
-    fn goes_by(&self, id: &str, name: &str) -> bool {
+    fn is_current_name(&self, id: &str, name: &str) -> bool {
         match files::load::<ContainerRecord>(&self.paths(id).record()) {
             Ok(Some(record)) => record.name == name,
             Ok(None) | Err(_) => true,
@@ -294,7 +294,8 @@ impl Runtime {
         let path = self.roots.names().join(name);
         if let Some(owner) = self.name_holder(name).filter(|owner| owner != id) {
             // A reservation left by a killed rename is free; a rename in progress holds the lock.
-            let left = !self.goes_by(&owner, name) && FileLock::attempt_existing(&self.paths(&owner).lock())?.is_some();
+            let left = !self.is_current_name(&owner, name)
+                && FileLock::attempt_existing(&self.paths(&owner).lock())?.is_some();
             if !left {
                 return Err(Error::NameConflict { name: name.to_owned(), id: owner });
             }

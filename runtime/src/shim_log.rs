@@ -15,26 +15,26 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use crate::kernel::process;
 
 /// Bytes from which on the file is kept as `shims.log.old`, and a new one begun.
-const FULL: u64 = 1 << 20;
+const ROTATE_SIZE: u64 = 1 << 20;
 
 /// Sends this process's warnings and errors to the file from now on. If it cannot be opened, they are lost.
-pub(crate) fn keep(root: &Path) {
+pub(crate) fn init(root: &Path) {
     let path = root.join("shims.log");
-    if fs::metadata(&path).is_ok_and(|file| file.len() > FULL) {
+    if fs::metadata(&path).is_ok_and(|file| file.len() > ROTATE_SIZE) {
         fs::rename(&path, path.with_extension("log.old")).ok();
     }
     let Ok(file) = File::options().create(true).append(true).open(&path) else { return };
-    tracing::subscriber::set_global_default(Book { file, owner: std::process::id() }).ok();
+    tracing::subscriber::set_global_default(FileSubscriber { file, owner: std::process::id() }).ok();
 }
 
 /// A tracing subscriber that writes events and ignores spans, which would take a quarter of a shim's memory.
-struct Book {
+struct FileSubscriber {
     file: File,
     /// Copies of this process go into containers, where its descriptors are closed and their numbers given to others.
     owner: u32,
 }
 
-impl Subscriber for Book {
+impl Subscriber for FileSubscriber {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.is_event() && *metadata.level() <= Level::WARN
     }
@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn each_warning_is_one_line() {
         let kept = tempfile::NamedTempFile::new().unwrap();
-        let book = Book { file: kept.reopen().unwrap(), owner: std::process::id() };
+        let book = FileSubscriber { file: kept.reopen().unwrap(), owner: std::process::id() };
         tracing::subscriber::with_default(book, || {
             tracing::info!("nothing to mind");
             tracing::warn!(container.id = %"c1", error = %"one\n\x1btwo", "not {}", "done");

@@ -16,32 +16,32 @@ use crate::runtime::Runtime;
 /// Maximum number of followers in one process that use inotify; others poll. On many hosts a user has 128 instances for
 /// all programs.
 const FOLLOWERS_MAX: usize = 32;
-static FOLLOWERS: Places = Places(AtomicUsize::new(0));
+static FOLLOWERS: PermitCounter = PermitCounter(AtomicUsize::new(0));
 
 /// A directory being watched.
 #[derive(Debug)]
 pub(crate) struct Watch {
     inotify: Inotify,
-    _place: Option<Place>,
+    _place: Option<Permit>,
 }
 
 /// Counts the permits in use.
 #[derive(Debug)]
-struct Places(AtomicUsize);
+struct PermitCounter(AtomicUsize);
 
 /// One permit, released on drop.
 #[derive(Debug)]
-struct Place(&'static Places);
+struct Permit(&'static PermitCounter);
 
-impl Places {
-    fn take(&'static self, most: usize) -> Option<Place> {
+impl PermitCounter {
+    fn try_acquire(&'static self, most: usize) -> Option<Permit> {
         let taken = self.0.fetch_add(1, Ordering::Relaxed);
         // One too many is given back at once.
-        Some(Place(self)).filter(|_| taken < most)
+        Some(Permit(self)).filter(|_| taken < most)
     }
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.0.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -51,7 +51,7 @@ impl Watch {
     /// Watches the files in a directory for a long-lived follower; `None` if there are too many already, or the kernel
     /// has no instance left.
     pub(crate) fn for_follower(directory: &Path) -> Option<Self> {
-        let place = FOLLOWERS.take(FOLLOWERS_MAX)?;
+        let place = FOLLOWERS.try_acquire(FOLLOWERS_MAX)?;
         match Self::new(directory) {
             Ok(watch) => Some(Self { _place: Some(place), ..watch }),
             Err(error) => {
@@ -116,10 +116,10 @@ mod tests {
 
     #[test]
     fn a_place_is_had_again_once_it_is_given_back() {
-        static PLACES: Places = Places(AtomicUsize::new(0));
-        let place = PLACES.take(1);
-        assert!(place.is_some() && PLACES.take(1).is_none());
+        static PLACES: PermitCounter = PermitCounter(AtomicUsize::new(0));
+        let place = PLACES.try_acquire(1);
+        assert!(place.is_some() && PLACES.try_acquire(1).is_none());
         drop(place);
-        assert!(PLACES.take(1).is_some());
+        assert!(PLACES.try_acquire(1).is_some());
     }
 }

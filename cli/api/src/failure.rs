@@ -84,6 +84,6 @@ impl IntoResponse for Failure {
 }
 
 /// Docker's response for an unknown route.
-pub(crate) async fn no_such_page() -> Failure {
+pub(crate) async fn page_not_found() -> Failure {
     Failure::new(StatusCode::NOT_FOUND, "page not found")
 }

@@ -29,7 +29,7 @@ pub(crate) enum Framing {
 }
 
 impl Framing {
-    pub(crate) fn of_terminal(terminal: bool) -> Self {
+    pub(crate) fn for_terminal(terminal: bool) -> Self {
         if terminal { Self::Raw } else { Self::Multiplexed }
     }
 

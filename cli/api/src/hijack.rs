@@ -2,7 +2,7 @@
 //!
 //! As in Docker, this happens whether or not the client requests an upgrade: the status is 101 if it does and 200
 //! otherwise, and in both cases stdin follows the request. That is not valid HTTP, so the HTTP server is told to
-//! release the connection ([`Claim`]).
+//! release the connection ([`ConnectionClaim`]).
 
 use std::io::{self, Cursor};
 use std::os::fd::OwnedFd;
@@ -23,14 +23,14 @@ use crate::failure::{Failure, Result};
 use crate::frames::RAW_STREAM;
 
 /// How often to check that a client is still connected while there is no output.
-pub(crate) const LOOK_AGAIN: Duration = Duration::from_secs(5);
+pub(crate) const LIVENESS_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait for a client to read the response headers; it may write input first.
-const HEAD_PATIENCE: Duration = Duration::from_secs(1);
+const HEAD_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The read half of a hijacked connection.
-pub(crate) type Typed = Box<dyn AsyncRead + Send + Unpin>;
+pub(crate) type ClientReader = Box<dyn AsyncRead + Send + Unpin>;
 /// The write half of a hijacked connection.
-type Shown = Box<dyn AsyncWrite + Send + Unpin>;
+type ClientWriter = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// A request that becomes a connection to a program.
 pub(crate) struct Hijack {
@@ -40,12 +40,12 @@ pub(crate) struct Hijack {
 /// A response extension that tells the server to hand over the connection instead of sending the response.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("the connection has been hijacked")]
-pub(crate) struct Claim(mpsc::Sender<(Typed, Shown, Option<OwnedFd>)>);
+pub(crate) struct ConnectionClaim(mpsc::Sender<(ClientReader, ClientWriter, Option<OwnedFd>)>);
 
-impl Claim {
+impl ConnectionClaim {
     /// Hands over the connection, with any bytes already read past the request, and a second descriptor if it is a Unix
     /// socket.
-    pub(crate) fn settle(
+    pub(crate) fn transfer_connection(
         &self,
         ahead: Bytes,
         local: Option<OwnedFd>,
@@ -62,7 +62,7 @@ impl Hijack {
     ///
     /// # Errors
     /// The body cannot be read or parsed.
-    pub(crate) async fn after<T: FromRequest<(), Rejection = Failure>>(request: Request) -> Result<(Self, T)> {
+    pub(crate) async fn read_request<T: FromRequest<(), Rejection = Failure>>(request: Request) -> Result<(Self, T)> {
         let asks_for_upgrade = request.headers().contains_key(header::UPGRADE);
         Ok((Self { asks_for_upgrade }, T::from_request(request, &()).await?))
     }
@@ -73,12 +73,12 @@ impl Hijack {
     pub(crate) fn connect<S>(
         self,
         content_type: &'static str,
-        session: impl FnOnce(Typed) -> S + Send + 'static,
+        session: impl FnOnce(ClientReader) -> S + Send + 'static,
     ) -> Response
     where
         S: Stream<Item = io::Result<Bytes>> + Send + 'static,
     {
-        let head = self.head(content_type);
+        let head = self.response_head(content_type);
         let (claim, mut settled) = mpsc::channel(1);
         tokio::spawn(async move {
             let Some((typed, mut shown, local)) = settled.recv().await else {
@@ -86,20 +86,20 @@ impl Hijack {
             };
             let pieces = Box::pin(session(typed));
             let connected = async {
-                hand_over(&head, &mut shown, local).await?;
-                show(pieces, shown, LOOK_AGAIN).await
+                send_response_head(&head, &mut shown, local).await?;
+                write_output(pieces, shown, LIVENESS_PROBE_INTERVAL).await
             };
             if let Err(error) = connected.await {
                 tracing::debug!(%error, "hijacked connection closed");
             }
         });
         let mut answer = Response::new(Body::empty());
-        answer.extensions_mut().insert(Claim(claim));
+        answer.extensions_mut().insert(ConnectionClaim(claim));
         answer
     }
 
     /// The response headers as Docker writes them. Without an upgrade, the content type is always the raw stream.
-    fn head(&self, content_type: &str) -> String {
+    fn response_head(&self, content_type: &str) -> String {
         match self.asks_for_upgrade {
             true => format!(
                 "HTTP/1.1 101 UPGRADED\r\nContent-Type: {content_type}\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n"
@@ -111,12 +111,12 @@ impl Hijack {
 
 /// Sends the response headers and, on a Unix socket, waits until the client has read them. docker-py discards data that
 /// arrives with the headers, which may be the process's entire output.
-async fn hand_over(head: &str, shown: &mut Shown, local: Option<OwnedFd>) -> io::Result<()> {
+async fn send_response_head(head: &str, shown: &mut ClientWriter, local: Option<OwnedFd>) -> io::Result<()> {
     // The socket is reported writable again each time the peer reads (`EPOLLET` in epoll(7)).
     let room = local.and_then(|socket| UnixStream::from_std(socket.into()).ok());
     let next_room = async || {
         if let Some(room) = &room
-            && timeout(HEAD_PATIENCE, room.writable()).await.is_ok()
+            && timeout(HEAD_READ_TIMEOUT, room.writable()).await.is_ok()
         {
             // So that tokio forgets it, and waits for the next.
             room.try_io(Interest::WRITABLE, || Err::<(), _>(io::ErrorKind::WouldBlock.into())).ok();
@@ -130,7 +130,11 @@ async fn hand_over(head: &str, shown: &mut Shown, local: Option<OwnedFd>) -> io:
 }
 
 /// Writes output to the client until the stream ends or the client disconnects.
-pub(crate) async fn show<S>(mut pieces: S, mut shown: impl AsyncWrite + Unpin, look_again: Duration) -> io::Result<()>
+pub(crate) async fn write_output<S>(
+    mut pieces: S,
+    mut shown: impl AsyncWrite + Unpin,
+    look_again: Duration,
+) -> io::Result<()>
 where
     S: Stream<Item = io::Result<Bytes>> + Unpin,
 {
@@ -162,12 +166,12 @@ mod tests {
         let (near, mut far) = UnixStream::pair().unwrap();
         far.shutdown().await.unwrap();
         let (said, mut heard) = (stream::iter([Ok(Bytes::from("rest"))]), String::new());
-        let (shown, read) = tokio::join!(show(said, near, moment), far.read_to_string(&mut heard));
+        let (shown, read) = tokio::join!(write_output(said, near, moment), far.read_to_string(&mut heard));
         shown.unwrap();
         read.unwrap();
         assert_eq!(heard, "rest");
         let (near, far) = UnixStream::pair().unwrap();
         drop(far);
-        assert_eq!(show(stream::pending(), near, moment).await.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+        assert_eq!(write_output(stream::pending(), near, moment).await.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
     }
 }

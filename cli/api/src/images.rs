@@ -19,22 +19,22 @@ use serde::Deserialize;
 use skep_engine::error::chain_of;
 use skep_image::{Platform, Reference};
 
-pub(crate) use self::registry::options;
-pub(crate) use self::store::{descriptors, shape_summary};
+pub(crate) use self::registry::registry_options;
+pub(crate) use self::store::{adapt_summary_to_version, manifest_descriptors};
 use crate::Node;
-use crate::failure::{Failure, Result, no_such_page};
-use crate::query::{All, Query};
+use crate::failure::{Failure, Result, page_not_found};
+use crate::query::{Query, QueryPairs};
 
 pub(crate) fn routes() -> Router<Node> {
     Router::new()
-        .route("/images/{*address}", get(ask).post(act).delete(store::remove))
-        .route("/distribution/{*address}", get(ask_registry))
+        .route("/images/{*address}", get(dispatch_get).post(dispatch_post).delete(store::remove))
+        .route("/distribution/{*address}", get(dispatch_distribution))
         .route("/commit", post(store::commit))
         .route("/build/prune", post(store::prune_builds))
 }
 
-async fn ask(State(node): State<Node>, Path(address): Path<String>, request: Request) -> Response {
-    match parts(&address) {
+async fn dispatch_get(State(node): State<Node>, Path(address): Path<String>, request: Request) -> Response {
+    match split_name_and_action(&address) {
         (None, "json") => Handler::call(store::list, request, node).await,
         (None, "get") => Handler::call(archives::save_all, request, node).await,
         (None, "search") => Handler::call(registry::search, request, node).await,
@@ -42,44 +42,44 @@ async fn ask(State(node): State<Node>, Path(address): Path<String>, request: Req
         (Some(_), "get") => Handler::call(archives::save, request, node).await,
         (Some(_), "history") => Handler::call(store::history, request, node).await,
         (Some(_), "attestations") => Handler::call(store::attestations, request, node).await,
-        _ => no_such_page().await.into_response(),
+        _ => page_not_found().await.into_response(),
     }
 }
 
-async fn act(State(node): State<Node>, Path(address): Path<String>, request: Request) -> Response {
-    match parts(&address) {
+async fn dispatch_post(State(node): State<Node>, Path(address): Path<String>, request: Request) -> Response {
+    match split_name_and_action(&address) {
         (None, "create") => Handler::call(create, request, node).await,
         (None, "load") => Handler::call(archives::load, request, node).await,
         (None, "prune") => Handler::call(store::prune, request, node).await,
         (Some(_), "push") => Handler::call(registry::push, request, node).await,
         (Some(_), "tag") => Handler::call(store::tag, request, node).await,
-        _ => no_such_page().await.into_response(),
+        _ => page_not_found().await.into_response(),
     }
 }
 
-async fn ask_registry(State(node): State<Node>, Path(address): Path<String>, request: Request) -> Response {
-    match parts(&address) {
+async fn dispatch_distribution(State(node): State<Node>, Path(address): Path<String>, request: Request) -> Response {
+    match split_name_and_action(&address) {
         (Some(_), "json") => Handler::call(registry::inspect, request, node).await,
-        _ => no_such_page().await.into_response(),
+        _ => page_not_found().await.into_response(),
     }
 }
 
 /// Splits a path into the image name, if any, and the action.
-fn parts(address: &str) -> (Option<&str>, &str) {
+fn split_name_and_action(address: &str) -> (Option<&str>, &str) {
     address.rsplit_once('/').map_or((None, address), |(name, asked)| (Some(name), asked))
 }
 
 /// The image name in the request path.
-struct Name(String);
+struct ImageName(String);
 
-impl<S: Send + Sync> FromRequestParts<S> for Name {
+impl<S: Send + Sync> FromRequestParts<S> for ImageName {
     type Rejection = Failure;
 
     async fn from_request_parts(request: &mut Parts, state: &S) -> Result<Self> {
         let address = Path::<String>::from_request_parts(request, state).await;
         let Path(address) = address.map_err(|rejection| Failure::bad_request(rejection.body_text()))?;
         // A DELETE path has no action segment.
-        let name = parts(&address).0.filter(|_| request.method != Method::DELETE).map(str::to_owned);
+        let name = split_name_and_action(&address).0.filter(|_| request.method != Method::DELETE).map(str::to_owned);
         Ok(Self(name.unwrap_or(address)))
     }
 }
@@ -87,7 +87,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Name {
 /// Query parameters of `POST /images/create`.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Creation {
+struct CreateParams {
     from_image: String,
     from_src: String,
     repo: String,
@@ -99,8 +99,8 @@ struct Creation {
 /// A pull, or an import.
 async fn create(
     State(node): State<Node>,
-    Query(asked): Query<Creation>,
-    all: All,
+    Query(asked): Query<CreateParams>,
+    all: QueryPairs,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response> {
@@ -112,33 +112,33 @@ async fn create(
 }
 
 /// Builds a reference from the `repo` and `tag` parameters. `None` if the repository is empty.
-fn name_of(repository: &str, tag: &str) -> Result<Option<Reference>> {
+fn parse_repo_and_tag(repository: &str, tag: &str) -> Result<Option<Reference>> {
     if repository.is_empty() {
         return Ok(None);
     }
-    let reference = reference(repository)?;
+    let reference = parse_reference(repository)?;
     if reference.digest().is_some() {
         return Err(Failure::bad_request("cannot give an image a name with a digest"));
     }
-    Ok(Some(if tag.is_empty() { reference } else { tagged(&reference, tag)? }))
+    Ok(Some(if tag.is_empty() { reference } else { with_tag(&reference, tag)? }))
 }
 
-fn reference(text: &str) -> Result<Reference> {
+fn parse_reference(text: &str) -> Result<Reference> {
     text.parse::<Reference>().map_err(|error| Failure::bad_request(chain_of(&error)))
 }
 
-fn tagged(reference: &Reference, tag: &str) -> Result<Reference> {
+fn with_tag(reference: &Reference, tag: &str) -> Result<Reference> {
     reference.tagged(tag).ok_or_else(|| Failure::bad_request(format!("invalid tag format: {tag:?}")))
 }
 
 /// The `platform` query parameter.
 #[derive(Deserialize)]
-struct OfPlatform {
+struct PlatformParams {
     platform: Option<String>,
 }
 
 /// A platform as clients write it since API 1.46: a JSON object. Returned as the command line has it.
-fn platform(text: Option<&str>) -> Result<Option<String>> {
+fn parse_platform_json(text: Option<&str>) -> Result<Option<String>> {
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(None) };
     let invalid = |error| Failure::bad_request(format!("failed to parse platform: {error}"));
     let mut platform: Platform = serde_json::from_str(text).map_err(invalid)?;
@@ -147,10 +147,10 @@ fn platform(text: Option<&str>) -> Result<Option<String>> {
 }
 
 /// The one platform among those that a request names.
-fn only_platform(named: &[String]) -> Result<Option<String>> {
+fn parse_single_platform(named: &[String]) -> Result<Option<String>> {
     match named {
         [] => Ok(None),
-        [one] => platform(Some(one)),
+        [one] => parse_platform_json(Some(one)),
         _ => Err(Failure::bad_request("specify no more than one platform: an image is stored for a single platform")),
     }
 }
@@ -164,13 +164,16 @@ mod tests {
 
     #[test]
     fn names_have_slashes() {
-        assert_eq!(parts("json"), (None, "json"));
-        assert_eq!(parts("localhost:5000/team/app:1/json"), (Some("localhost:5000/team/app:1"), "json"));
+        assert_eq!(split_name_and_action("json"), (None, "json"));
+        assert_eq!(
+            split_name_and_action("localhost:5000/team/app:1/json"),
+            (Some("localhost:5000/team/app:1"), "json")
+        );
     }
 
     #[tokio::test]
     async fn an_image_is_removed_by_its_whole_address() {
-        async fn name(Name(name): Name) -> String {
+        async fn name(ImageName(name): ImageName) -> String {
             name
         }
         let router = Router::new().route("/images/{*address}", get(name).delete(name));
@@ -189,7 +192,9 @@ mod tests {
 
     #[test]
     fn a_name_comes_in_two_parts() {
-        let name = |repository: &str, tag: &str| name_of(repository, tag).map(|name| name.map(|name| name.familiar()));
+        let name = |repository: &str, tag: &str| {
+            parse_repo_and_tag(repository, tag).map(|name| name.map(|name| name.familiar()))
+        };
         assert_eq!(name("", "1").unwrap(), None);
         assert_eq!(name("app", "").unwrap().as_deref(), Some("app:latest"));
         assert_eq!(name("localhost:5000/app:1", "2").unwrap().as_deref(), Some("localhost:5000/app:2"));
@@ -201,14 +206,14 @@ mod tests {
 
     #[test]
     fn platforms_are_json() {
-        let read = |text: &str| platform(Some(text)).unwrap();
+        let read = |text: &str| parse_platform_json(Some(text)).unwrap();
         assert_eq!(read(r#"{"os":"linux","architecture":"arm64","variant":"v8"}"#).as_deref(), Some("linux/arm64/v8"));
         assert_eq!(read(r#"{"os":"linux","architecture":"amd64","variant":""}"#).as_deref(), Some("linux/amd64"));
         assert_eq!(read(""), None);
-        platform(Some("linux/amd64")).unwrap_err();
+        parse_platform_json(Some("linux/amd64")).unwrap_err();
         let named = vec![r#"{"os":"linux","architecture":"arm64"}"#.to_owned(); 2];
-        assert_eq!(only_platform(&named[..1]).unwrap().as_deref(), Some("linux/arm64"));
-        assert_eq!(only_platform(&[]).unwrap(), None);
-        assert!(only_platform(&named).unwrap_err().message().contains("no more than one"));
+        assert_eq!(parse_single_platform(&named[..1]).unwrap().as_deref(), Some("linux/arm64"));
+        assert_eq!(parse_single_platform(&[]).unwrap(), None);
+        assert!(parse_single_platform(&named).unwrap_err().message().contains("no more than one"));
     }
 }

@@ -9,9 +9,9 @@ const SEPARATOR: u8 = 0x1e;
 
 /// The type of such a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Records(&'static str);
+pub(crate) struct JsonStreamFormat(&'static str);
 
-impl Records {
+impl JsonStreamFormat {
     /// One object per line, under the legacy content type.
     pub(crate) const JSON: Self = Self("application/json");
     /// A line each.
@@ -21,7 +21,7 @@ impl Records {
     const SEQUENCE: Self = Self("application/json-seq");
 
     /// The preferred format that the `Accept` header names explicitly. Wildcards select none.
-    pub(crate) fn named(headers: &HeaderMap) -> Option<Self> {
+    pub(crate) fn from_accept_header(headers: &HeaderMap) -> Option<Self> {
         let accepted = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
         let mut best: Option<(Self, f32)> = None;
         for wanted in accepted.flat_map(|value| value.split(',')) {
@@ -42,7 +42,7 @@ impl Records {
     }
 
     /// Encodes one object with its delimiters.
-    pub(crate) fn record(self, object: &impl Serialize) -> Bytes {
+    pub(crate) fn encode_record(self, object: &impl Serialize) -> Bytes {
         let mut record = if self == Self::SEQUENCE { vec![SEPARATOR] } else { Vec::new() };
         record.extend(serde_json::to_vec(object).unwrap_or_default());
         record.push(b'\n');
@@ -58,20 +58,20 @@ mod tests {
     fn a_client_gets_the_type_that_it_likes_best() {
         let named = |accepted: &'static str| {
             let headers = HeaderMap::from_iter([(header::ACCEPT, HeaderValue::from_static(accepted))]);
-            Records::named(&headers)
+            JsonStreamFormat::from_accept_header(&headers)
         };
         assert_eq!(
-            (named("*/*"), named("application/json, text/*"), Records::named(&HeaderMap::new())),
+            (named("*/*"), named("application/json, text/*"), JsonStreamFormat::from_accept_header(&HeaderMap::new())),
             (None, None, None)
         );
-        assert_eq!(named("application/x-ndjson"), Some(Records::DELIMITED));
-        assert_eq!(named("application/jsonl;q=0.5, application/json-seq; q=0.9"), Some(Records::SEQUENCE));
+        assert_eq!(named("application/x-ndjson"), Some(JsonStreamFormat::DELIMITED));
+        assert_eq!(named("application/jsonl;q=0.5, application/json-seq; q=0.9"), Some(JsonStreamFormat::SEQUENCE));
         assert_eq!(named("application/jsonl;q=0"), None);
     }
 
     #[test]
     fn an_object_of_a_sequence_has_a_beginning() {
-        assert_eq!(&Records::LINES.record(&7)[..], b"7\n");
-        assert_eq!(&Records::SEQUENCE.record(&7)[..], b"\x1e7\n");
+        assert_eq!(&JsonStreamFormat::LINES.encode_record(&7)[..], b"7\n");
+        assert_eq!(&JsonStreamFormat::SEQUENCE.encode_record(&7)[..], b"\x1e7\n");
     }
 }

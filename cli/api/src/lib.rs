@@ -33,7 +33,9 @@ mod transfer;
 mod version;
 mod volumes;
 
-pub use serve::{Identity, Listening, ServeError, TcpClients, Terms, TlsFiles, serve, serve_pages};
+#[allow(deprecated)]
+pub use serve::Terms;
+pub use serve::{Identity, Listening, ServeError, ServeOptions, TcpClients, TlsFiles, serve, serve_pages};
 
 use axum::Router;
 use skep_engine::Engine;
@@ -63,7 +65,7 @@ fn routes(node: Node) -> Router {
         .merge(networks::routes())
         .merge(volumes::routes())
         .merge(swarm::routes())
-        .fallback(failure::no_such_page)
-        .method_not_allowed_fallback(failure::no_such_page)
+        .fallback(failure::page_not_found)
+        .method_not_allowed_fallback(failure::page_not_found)
         .with_state(node)
 }

@@ -12,8 +12,8 @@ use skep_engine::{Error, ErrorKind};
 
 use crate::Node;
 use crate::failure::{Failure, Result};
-use crate::query::{Body, Filtered, Flag, Query};
-use crate::response::value;
+use crate::query::{Body, FiltersParam, Flag, Query};
+use crate::response::to_json_value;
 use crate::version::Version;
 
 pub(crate) fn routes() -> Router<Node> {
@@ -27,7 +27,11 @@ pub(crate) fn routes() -> Router<Node> {
         .route("/networks/{id}/disconnect", post(disconnect))
 }
 
-async fn list(State(node): State<Node>, version: Version, Filtered(filters): Filtered) -> Result<Json<Vec<Network>>> {
+async fn list(
+    State(node): State<Node>,
+    version: Version,
+    FiltersParam(filters): FiltersParam,
+) -> Result<Json<Vec<Network>>> {
     let listed = node.engine.list_networks(&ListNetworks { filters }).await?;
     if let Some(error) = &listed.missing {
         tracing::warn!(%error, "cannot list swarm networks; listing local networks only");
@@ -45,7 +49,7 @@ async fn list(State(node): State<Node>, version: Version, Filtered(filters): Fil
 }
 
 #[derive(Deserialize)]
-struct Inspection {
+struct InspectParams {
     #[serde(default)]
     verbose: Flag,
     scope: Option<String>,
@@ -55,7 +59,7 @@ async fn inspect(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
-    Query(asked): Query<Inspection>,
+    Query(asked): Query<InspectParams>,
 ) -> Result<Json<Value>> {
     let mut network = node.engine.inspect_network(&id).await?;
     // Docker's client looks up a service's networks in the swarm scope. The swarm refers to built-in networks by name.
@@ -68,10 +72,10 @@ async fn inspect(
     if asked.verbose.0 && network.scope == "swarm" {
         node.engine.add_services(&mut network).await?;
     }
-    let mut told = value(&network);
+    let mut told = to_json_value(&network);
     // Of the swarm's networks, this node knows its own containers only.
     if version >= Version(52) && network.scope == "local" {
-        told["Status"] = value(&status(&network));
+        told["Status"] = to_json_value(&status(&network));
     }
     Ok(Json(told))
 }
@@ -89,7 +93,7 @@ async fn create(
 }
 
 async fn connect(State(node): State<Node>, Path(id): Path<String>, Body(request): Body<ConnectRequest>) -> Result<()> {
-    node.engine.connect_network(&id, &request).await.map_err(refused)
+    node.engine.connect_network(&id, &request).await.map_err(conflict_as_forbidden)
 }
 
 async fn disconnect(
@@ -97,15 +101,15 @@ async fn disconnect(
     Path(id): Path<String>,
     Body(request): Body<DisconnectRequest>,
 ) -> Result<()> {
-    node.engine.disconnect_network(&id, &request).await.map_err(refused)
+    node.engine.disconnect_network(&id, &request).await.map_err(conflict_as_forbidden)
 }
 
 async fn remove(State(node): State<Node>, Path(id): Path<String>) -> Result<StatusCode> {
-    node.engine.remove_network(&id).await.map_err(refused)?;
+    node.engine.remove_network(&id).await.map_err(conflict_as_forbidden)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn prune(State(node): State<Node>, Filtered(filters): Filtered) -> Result<Json<Value>> {
+async fn prune(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<Value>> {
     let pruned = node.engine.prune_networks(&PruneNetworks { filters }).await?;
     if let Some(error) = &pruned.missing {
         tracing::warn!(%error, "cannot prune swarm networks");
@@ -114,7 +118,7 @@ async fn prune(State(node): State<Node>, Filtered(filters): Filtered) -> Result<
 }
 
 /// Docker returns 403, not 409, for a conflict with a network's endpoints.
-fn refused(error: Error) -> Failure {
+fn conflict_as_forbidden(error: Error) -> Failure {
     match error.kind() {
         ErrorKind::Conflict | ErrorKind::InUse => Failure::from(error).with_status(StatusCode::FORBIDDEN),
         _ => error.into(),

@@ -16,10 +16,10 @@ use skep_engine::filters::Filters;
 use crate::failure::{Failure, Result};
 
 /// Time limit for receiving a body that is buffered in full.
-const BODY_PATIENCE: Duration = Duration::from_secs(60);
+const BODY_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// dockerode's own connection and credential options, which it also sends in the body.
-const OF_DOCKERODE: [&str; 4] = ["abortSignal", "authconfig", "hijack", "stdin"];
+const DOCKERODE_OPTIONS: [&str; 4] = ["abortSignal", "authconfig", "hijack", "stdin"];
 
 /// A boolean parameter: true unless it is one of Docker's five false values.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -37,7 +37,7 @@ impl Flag {
     }
 }
 
-/// The parameters of a request; a name that is given several times is read by [`All`].
+/// The parameters of a request; a name that is given several times is read by [`QueryPairs`].
 pub(crate) struct Query<T>(pub(crate) T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
@@ -50,16 +50,16 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
 }
 
 /// Every parameter in its order.
-pub(crate) struct All(Vec<(String, String)>);
+pub(crate) struct QueryPairs(Vec<(String, String)>);
 
-impl All {
+impl QueryPairs {
     /// The values of a name.
     pub(crate) fn of(&self, name: &str) -> Vec<String> {
         self.0.iter().filter(|(other, _)| other == name).map(|(_, value)| value.clone()).collect()
     }
 }
 
-impl<S: Send + Sync> FromRequestParts<S> for All {
+impl<S: Send + Sync> FromRequestParts<S> for QueryPairs {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self> {
@@ -71,7 +71,7 @@ impl<S: Send + Sync> FromRequestParts<S> for All {
 ///
 /// # Errors
 /// It cannot be read.
-pub(crate) fn filters(text: Option<&str>) -> Result<Filters> {
+pub(crate) fn parse_filters(text: Option<&str>) -> Result<Filters> {
     match text {
         None | Some("") => Ok(Filters::default()),
         Some(text) => {
@@ -81,14 +81,14 @@ pub(crate) fn filters(text: Option<&str>) -> Result<Filters> {
 }
 
 /// The `filters` of a request that is narrowed by nothing else.
-pub(crate) struct Filtered(pub(crate) Filters);
+pub(crate) struct FiltersParam(pub(crate) Filters);
 
-impl<S: Send + Sync> FromRequestParts<S> for Filtered {
+impl<S: Send + Sync> FromRequestParts<S> for FiltersParam {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self> {
-        let all = All::from_request_parts(parts, state).await?;
-        filters(all.of("filters").first().map(String::as_str)).map(Self)
+        let all = QueryPairs::from_request_parts(parts, state).await?;
+        parse_filters(all.of("filters").first().map(String::as_str)).map(Self)
     }
 }
 
@@ -100,39 +100,39 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
 
     async fn from_request(request: Request, state: &S) -> Result<Self> {
         let address = request.uri().clone();
-        read(&json_body(request, state).await?, &address).map(Self)
+        parse_json_body(&json_body(request, state).await?, &address).map(Self)
     }
 }
 
 /// An optional JSON body: an empty body or `null` yields the default.
-pub(crate) struct Optional<T>(pub(crate) T);
+pub(crate) struct OptionalBody<T>(pub(crate) T);
 
-impl<S: Send + Sync, T: DeserializeOwned + Default> FromRequest<S> for Optional<T> {
+impl<S: Send + Sync, T: DeserializeOwned + Default> FromRequest<S> for OptionalBody<T> {
     type Rejection = Failure;
 
     async fn from_request(request: Request, state: &S) -> Result<Self> {
         let address = request.uri().clone();
         match json_body(request, state).await?.trim_ascii() {
             b"" | b"null" => Ok(Self(T::default())),
-            text => read(text, &address).map(Self),
+            text => parse_json_body(text, &address).map(Self),
         }
     }
 }
 
 /// A body that is read and discarded.
-pub(crate) struct Ignored;
+pub(crate) struct IgnoredBody;
 
-impl<S: Send + Sync> FromRequest<S> for Ignored {
+impl<S: Send + Sync> FromRequest<S> for IgnoredBody {
     type Rejection = Failure;
 
     async fn from_request(request: Request, state: &S) -> Result<Self> {
-        whole(request, state).await.map(|_| Self)
+        read_body(request, state).await.map(|_| Self)
     }
 }
 
 /// Reads a whole body, subject to the size limit and the timeout.
-async fn whole<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes> {
-    match tokio::time::timeout(BODY_PATIENCE, Bytes::from_request(request, state)).await {
+async fn read_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes> {
+    match tokio::time::timeout(BODY_READ_TIMEOUT, Bytes::from_request(request, state)).await {
         Ok(read) => read.map_err(|rejection| Failure::new(rejection.status(), rejection.body_text())),
         Err(_) => Err(Failure::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the request body")),
     }
@@ -142,7 +142,7 @@ async fn whole<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes> {
 async fn json_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes> {
     let header = request.headers().get(axum::http::header::CONTENT_TYPE);
     let declared = header.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).unwrap_or_default();
-    let body = whole(request, state).await?;
+    let body = read_body(request, state).await?;
     let media_type = declared.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     if body.is_empty() || matches!(&*media_type, "" | "application/json" | "application/x-www-form-urlencoded") {
         return Ok(body);
@@ -164,24 +164,24 @@ fn syntax_error(text: &[u8], error: &serde_json::Error) -> Failure {
     })
 }
 
-fn read<T: DeserializeOwned>(text: &[u8], address: &Uri) -> Result<T> {
+fn parse_json_body<T: DeserializeOwned>(text: &[u8], address: &Uri) -> Result<T> {
     let invalid = |error: serde_json::Error| Failure::bad_request(format!("invalid JSON: {error}"));
     let mut body: Value = serde_json::from_slice(text).map_err(|error| syntax_error(text, &error))?;
     if let Value::Object(fields) = &mut body {
-        forget_parameters(fields, address);
+        remove_query_fields(fields, address);
     }
     T::deserialize(Lenient(body)).map_err(invalid)
 }
 
 /// Removes fields that are not part of the request: dockerode copies all its options, including its own, into both the
 /// query and the body. Query parameters start with a lowercase letter, which body fields rarely do.
-fn forget_parameters(fields: &mut Map<String, Value>, address: &Uri) {
+fn remove_query_fields(fields: &mut Map<String, Value>, address: &Uri) {
     let parameters = axum::extract::Query::<Vec<(String, String)>>::try_from_uri(address);
     let parameters = parameters.map(|parameters| parameters.0).unwrap_or_default();
     let is_parameter = |name: &str| {
         name.starts_with(|first: char| first.is_ascii_lowercase()) && parameters.iter().any(|(other, _)| other == name)
     };
-    fields.retain(|name, _| !is_parameter(name) && !OF_DOCKERODE.contains(&name.as_str()));
+    fields.retain(|name, _| !is_parameter(name) && !DOCKERODE_OPTIONS.contains(&name.as_str()));
 }
 
 #[cfg(test)]
@@ -199,18 +199,18 @@ mod tests {
     #[test]
     fn what_belongs_into_the_address_is_no_field() {
         let address = "/containers/create?name=a&Image=busybox".parse().unwrap();
-        let said = read::<Value>(br#"{"name":"a","Image":"busybox","other":1}"#, &address).unwrap();
+        let said = parse_json_body::<Value>(br#"{"name":"a","Image":"busybox","other":1}"#, &address).unwrap();
         assert_eq!(said.to_string(), r#"{"Image":"busybox","other":1}"#);
         let address = "/exec/a/start".parse().unwrap();
-        let said = read::<Value>(br#"{"hijack":true,"stdin":true,"Tty":true}"#, &address).unwrap();
+        let said = parse_json_body::<Value>(br#"{"hijack":true,"stdin":true,"Tty":true}"#, &address).unwrap();
         assert_eq!(said.to_string(), r#"{"Tty":true}"#);
     }
 
     #[test]
     fn filters_are_read_in_both_forms() {
-        let list = filters(Some(r#"{"name":["a","b"]}"#)).unwrap();
-        assert_eq!(list, filters(Some(r#"{"name":{"a":true,"b":true}}"#)).unwrap());
-        assert_eq!(filters(None).unwrap(), filters(Some("")).unwrap());
-        assert!(filters(Some("name=a")).is_err());
+        let list = parse_filters(Some(r#"{"name":["a","b"]}"#)).unwrap();
+        assert_eq!(list, parse_filters(Some(r#"{"name":{"a":true,"b":true}}"#)).unwrap());
+        assert_eq!(parse_filters(None).unwrap(), parse_filters(Some("")).unwrap());
+        assert!(parse_filters(Some("name=a")).is_err());
     }
 }

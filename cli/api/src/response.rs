@@ -3,19 +3,19 @@
 use serde::Serialize;
 use serde_json::Value;
 
-pub(crate) fn value(answer: &impl Serialize) -> Value {
+pub(crate) fn to_json_value(answer: &impl Serialize) -> Value {
     serde_json::to_value(answer).unwrap_or_default()
 }
 
 /// Leaves fields of an object out.
-pub(crate) fn forget(answer: &mut Value, fields: &[&str]) {
+pub(crate) fn remove_fields(answer: &mut Value, fields: &[&str]) {
     if let Value::Object(all) = answer {
         all.retain(|name, _| !fields.contains(&name.as_str()));
     }
 }
 
 /// Removes those of `fields` that are null or empty.
-pub(crate) fn forget_empty(answer: &mut Value, fields: &[&str]) {
+pub(crate) fn remove_empty_fields(answer: &mut Value, fields: &[&str]) {
     if let Value::Object(all) = answer {
         all.retain(|name, value| !fields.contains(&name.as_str()) || !is_empty(value));
     }
@@ -40,9 +40,9 @@ mod tests {
     #[test]
     fn what_is_left_out_says_nothing_or_is_of_no_use() {
         let mut answer = json!({"a": 0, "b": null, "c": "", "d": [], "e": {}, "f": "f", "g": null});
-        forget_empty(&mut answer, &["a", "b", "c", "d", "e", "f"]);
+        remove_empty_fields(&mut answer, &["a", "b", "c", "d", "e", "f"]);
         assert_eq!(answer.to_string(), r#"{"a":0,"f":"f","g":null}"#);
-        forget(&mut answer, &["a", "g", "h"]);
+        remove_fields(&mut answer, &["a", "g", "h"]);
         assert_eq!(answer, json!({"f": "f"}));
     }
 }

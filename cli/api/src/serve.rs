@@ -38,26 +38,26 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
-use self::connection::{Connection, Guest};
-use self::sockets::{Arrival, Socket};
+use self::connection::{Connection, ConnectionPermit};
+use self::sockets::{AcceptedConnection, Socket};
 pub use self::tls::{Identity, TlsFiles};
-use crate::hijack::Claim;
-use crate::transfer::{PRESENT, Present};
+use crate::hijack::ConnectionClaim;
+use crate::transfer::{ActivityCounts, PRESENT};
 use crate::version::Version;
 use crate::{Node, version};
 
 /// Connections of one socket at the same time; others wait until one is closed.
 const CONNECTIONS_MAX: usize = 16 << 10;
 /// Time limit for sending request headers, and for idling between two requests.
-const HEAD_PATIENCE: Duration = Duration::from_secs(60);
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// The size limit for request headers and for buffered body data. One header can hold credentials for many registries.
 const BUFFER_BYTES_MAX: usize = 128 << 10;
 /// The size limit for a buffered body. Archives are streamed and exempt.
 const BODY_BYTES_MAX: usize = 4 << 20;
 /// How long in-flight requests get to finish at shutdown.
-const FAREWELL: Duration = Duration::from_secs(5);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 /// The delay after a failed accept: the process may be out of file descriptors.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// An address or socket to listen on.
 #[derive(Debug)]
@@ -86,7 +86,7 @@ pub enum TcpClients {
 
 /// Access control and idle timeout of the server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Terms {
+pub struct ServeOptions {
     /// The group of unix sockets that are made here; their owner's, if none is named.
     pub group: Option<u32>,
     /// Their mode.
@@ -96,6 +96,10 @@ pub struct Terms {
     /// The server exits after this long without a connection.
     pub idle: Option<Duration>,
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `ServeOptions`")]
+pub type Terms = ServeOptions;
 
 /// Why the server cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -133,11 +137,11 @@ pub enum ServeError {
 pub async fn serve(
     node: Node,
     listening: Vec<Listening>,
-    terms: &Terms,
+    terms: &ServeOptions,
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
     let run_root = node.engine.roots().run_root.clone();
-    welcome_all(crate::routes(node), Manners::Dockers, listening, terms, &run_root, stop).await
+    run_server(crate::routes(node), HttpDialect::Dockers, listening, terms, &run_root, stop).await
 }
 
 /// Serves `router` as plain HTTP, without Docker's API versioning. `run_root` is skep's runtime state directory.
@@ -147,30 +151,30 @@ pub async fn serve(
 pub async fn serve_pages(
     router: Router,
     listening: Vec<Listening>,
-    terms: &Terms,
+    terms: &ServeOptions,
     run_root: &Path,
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
-    welcome_all(router, Manners::Plain, listening, terms, run_root, stop).await
+    run_server(router, HttpDialect::Plain, listening, terms, run_root, stop).await
 }
 
-async fn welcome_all(
+async fn run_server(
     router: Router,
-    manners: Manners,
+    manners: HttpDialect,
     listening: Vec<Listening>,
-    terms: &Terms,
+    terms: &ServeOptions,
     run_root: &Path,
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
     let mut doors = Vec::new();
     for listening in listening {
         let socket = Socket::open(listening, terms, run_root).await?;
-        doors.push(Door { socket, places: Arc::new(Semaphore::new(CONNECTIONS_MAX)) });
+        doors.push(LimitedListener { socket, places: Arc::new(Semaphore::new(CONNECTIONS_MAX)) });
     }
     let server = Server {
         router: router.layer(DefaultBodyLimit::max(BODY_BYTES_MAX)),
         manners,
-        present: watch::Sender::new(Present::default()),
+        present: watch::Sender::new(ActivityCounts::default()),
         stopping: CancellationToken::new(),
         conversations: TaskTracker::new(),
     };
@@ -179,31 +183,31 @@ async fn welcome_all(
     loop {
         let (closing, mut open) = (CancellationToken::new(), JoinSet::new());
         for door in doors {
-            open.spawn(server.clone().welcome(door, closing.clone()));
+            open.spawn(server.clone().accept_loop(door, closing.clone()));
         }
         // Cancel safe: both only wait.
         let is_told = tokio::select! {
             () = &mut stop => true,
-            () = deserted(server.present.subscribe(), terms.idle) => false,
+            () = wait_until_idle(server.present.subscribe(), terms.idle) => false,
         };
         closing.cancel();
         doors = open.join_all().await;
         // A client may have connected at the last moment.
-        if is_told || *present.borrow() == Present::default() {
+        if is_told || *present.borrow() == ActivityCounts::default() {
             break;
         }
     }
     drop(doors);
     server.stopping.cancel();
     // What does not end by itself ends with the runtime.
-    tokio::time::timeout(FAREWELL, present.wait_for(|present| present.guests == 0)).await.ok();
+    tokio::time::timeout(SHUTDOWN_GRACE, present.wait_for(|present| present.guests == 0)).await.ok();
     Ok(())
 }
 
 /// Returns once the server has been idle for `idle`.
-async fn deserted(mut present: watch::Receiver<Present>, idle: Option<Duration>) {
+async fn wait_until_idle(mut present: watch::Receiver<ActivityCounts>, idle: Option<Duration>) {
     let Some(idle) = idle else { return std::future::pending().await };
-    while present.wait_for(|present| *present == Present::default()).await.is_ok() {
+    while present.wait_for(|present| *present == ActivityCounts::default()).await.is_ok() {
         if tokio::time::timeout(idle, present.changed()).await.is_err() {
             return;
         }
@@ -211,14 +215,14 @@ async fn deserted(mut present: watch::Receiver<Present>, idle: Option<Duration>)
 }
 
 /// A listening socket and its connection permits.
-struct Door {
+struct LimitedListener {
     socket: Socket,
     places: Arc<Semaphore>,
 }
 
 /// Which HTTP conventions apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Manners {
+enum HttpDialect {
     /// Paths may start with an API version, and responses carry Docker's headers.
     Dockers,
     /// Plain HTTP.
@@ -229,29 +233,31 @@ enum Manners {
 #[derive(Clone)]
 struct Server {
     router: Router,
-    manners: Manners,
-    present: watch::Sender<Present>,
+    manners: HttpDialect,
+    present: watch::Sender<ActivityCounts>,
     stopping: CancellationToken,
     conversations: TaskTracker,
 }
 
 impl Server {
     /// Accepts connections until `closing` is cancelled.
-    async fn welcome(self, door: Door, closing: CancellationToken) -> Door {
+    async fn accept_loop(self, door: LimitedListener, closing: CancellationToken) -> LimitedListener {
         // Cancel safe: a connection is taken out of the queue only when `admit` returns it.
-        while let Some(admitted) = closing.run_until_cancelled(self.admit(&door)).await {
+        while let Some(admitted) = closing.run_until_cancelled(self.accept_with_permit(&door)).await {
             match admitted {
-                Ok((arrival, guest)) => drop(self.conversations.spawn(self.clone().talk(arrival, guest))),
+                Ok((arrival, guest)) => {
+                    drop(self.conversations.spawn(self.clone().handshake_and_serve(arrival, guest)))
+                }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
         }
         door
     }
 
-    async fn admit(&self, door: &Door) -> io::Result<(Arrival, Guest)> {
+    async fn accept_with_permit(&self, door: &LimitedListener) -> io::Result<(AcceptedConnection, ConnectionPermit)> {
         let place = match Arc::clone(&door.places).try_acquire_owned() {
             Ok(place) => place,
             Err(_) => {
@@ -263,22 +269,22 @@ impl Server {
             }
         };
         let arrival = door.socket.accept().await?;
-        Ok((arrival, Guest::new(place, &self.present)))
+        Ok((arrival, ConnectionPermit::new(place, &self.present)))
     }
 
-    async fn talk(self, arrival: Arrival, guest: Guest) {
-        match arrival.enter().await {
-            Ok(stream) => self.converse(Connection::new(stream, guest)).await,
+    async fn handshake_and_serve(self, arrival: AcceptedConnection, guest: ConnectionPermit) {
+        match arrival.handshake().await {
+            Ok(stream) => self.serve_http(Connection::new(stream, guest)).await,
             Err(error) => tracing::warn!(%error, "refused a connection"),
         }
     }
 
-    async fn converse(self, connection: Connection) {
+    async fn serve_http(self, connection: Connection) {
         let (router, manners, present) = (self.router, self.manners, self.present);
         let service =
-            service_fn(move |request| PRESENT.scope(present.clone(), answer(router.clone(), manners, request)));
+            service_fn(move |request| PRESENT.scope(present.clone(), handle_request(router.clone(), manners, request)));
         let mut http = http1::Builder::new();
-        http.timer(TokioTimer::new()).header_read_timeout(HEAD_PATIENCE).max_buf_size(BUFFER_BYTES_MAX);
+        http.timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
         // Scripts look for names as docker writes them.
         http.title_case_headers(true);
         let mut conversation = http.serve_connection(TokioIo::new(connection), service).with_upgrades();
@@ -291,11 +297,11 @@ impl Server {
             }
         };
         let Err(error) = ended else { return };
-        let claim = error.source().and_then(|source| source.downcast_ref::<Claim>());
+        let claim = error.source().and_then(|source| source.downcast_ref::<ConnectionClaim>());
         match (claim, conversation.into_parts()) {
             (Some(claim), Some(parts)) => {
                 let connection = parts.io.into_inner();
-                claim.settle(parts.read_buf, connection.local_socket(), connection);
+                claim.transfer_connection(parts.read_buf, connection.local_socket(), connection);
             }
             _ => tracing::debug!(%error, "a connection broke"),
         }
@@ -306,16 +312,20 @@ impl Server {
 ///
 /// # Errors
 /// The handler has hijacked the connection, so there is no response.
-async fn answer(router: Router, manners: Manners, request: Request<Incoming>) -> Result<Response<Body>, Claim> {
+async fn handle_request(
+    router: Router,
+    manners: HttpDialect,
+    request: Request<Incoming>,
+) -> Result<Response<Body>, ConnectionClaim> {
     let request = request.map(Body::new);
-    if manners == Manners::Plain {
+    if manners == HttpDialect::Plain {
         return Ok(router.oneshot(request).await.unwrap_or_else(|never| match never {}));
     }
-    let mut response = match version::take(request) {
+    let mut response = match version::strip_version_prefix(request) {
         Ok(request) => router.oneshot(request).await.unwrap_or_else(|never| match never {}),
         Err(failure) => failure.into_response(),
     };
-    if let Some(claim) = response.extensions_mut().remove::<Claim>() {
+    if let Some(claim) = response.extensions_mut().remove::<ConnectionClaim>() {
         return Err(claim);
     }
     let headers = response.headers_mut();
@@ -349,8 +359,8 @@ pub(crate) mod tests {
     use super::*;
     use crate::failure::Failure;
     use crate::hijack::Hijack;
-    use crate::query::Ignored;
-    use crate::transfer::AtWork;
+    use crate::query::IgnoredBody;
+    use crate::transfer::ActivityGuard;
 
     pub(crate) fn node(directory: &std::path::Path) -> Node {
         let (root, run_root) = (directory.join("root"), directory.join("run"));
@@ -366,8 +376,8 @@ pub(crate) mod tests {
     fn server(router: Router) -> Server {
         Server {
             router,
-            manners: Manners::Dockers,
-            present: watch::Sender::new(Present::default()),
+            manners: HttpDialect::Dockers,
+            present: watch::Sender::new(ActivityCounts::default()),
             stopping: CancellationToken::new(),
             conversations: TaskTracker::new(),
         }
@@ -385,7 +395,7 @@ pub(crate) mod tests {
     async fn clients_are_answered_until_the_end_and_the_socket_goes_with_it() {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("run/docker.sock");
-        let terms = Terms { mode: 0o600, ..Terms::default() };
+        let terms = ServeOptions { mode: 0o600, ..ServeOptions::default() };
         let asked = async {
             while !socket.exists() {
                 tokio::task::yield_now().await;
@@ -413,7 +423,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn a_connection_is_a_programs_whether_or_not_its_client_asks_for_an_upgrade() {
         async fn repeat(request: Request<Body>) -> Result<Response<Body>, Failure> {
-            let (hijack, Ignored) = Hijack::after(request).await?;
+            let (hijack, IgnoredBody) = Hijack::read_request(request).await?;
             Ok(hijack.connect("a/b", ReaderStream::new))
         }
         let server = server(Router::new().route("/", post(repeat)));
@@ -423,7 +433,7 @@ pub(crate) mod tests {
         for (asked, head) in [("", plain), (asked, upgraded.as_str())] {
             let (near, mut far) = UnixStream::pair().unwrap();
             let place = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
-            let guest = Guest::new(place, &server.present);
+            let guest = ConnectionPermit::new(place, &server.present);
             let talked = async {
                 let request = format!("POST / HTTP/1.1\r\nHost: docker\r\nContent-Length: 2\r\n{asked}\r\n{{}}");
                 far.write_all(request.as_bytes()).await.unwrap();
@@ -436,7 +446,7 @@ pub(crate) mod tests {
                 far.read_to_string(&mut said).await.unwrap();
                 assert_eq!(said, "typed");
             };
-            tokio::join!(server.clone().converse(Connection::new(Box::new(near), guest)), talked);
+            tokio::join!(server.clone().serve_http(Connection::new(Box::new(near), guest)), talked);
         }
         server.present.subscribe().wait_for(|present| present.guests == 0).await.unwrap();
     }
@@ -445,12 +455,12 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn what_a_program_says_at_once_does_not_come_with_the_head() {
         async fn say(request: Request<Body>) -> Result<Response<Body>, Failure> {
-            let (hijack, Ignored) = Hijack::after(request).await?;
+            let (hijack, IgnoredBody) = Hijack::read_request(request).await?;
             Ok(hijack.connect("a/b", |_| ReaderStream::new(&b"said"[..])))
         }
         let server = server(Router::new().route("/", post(say)));
         let (near, mut far) = UnixStream::pair().unwrap();
-        let guest = Guest::new(Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap(), &server.present);
+        let guest = ConnectionPermit::new(Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap(), &server.present);
         let talked = async {
             far.write_all(b"POST / HTTP/1.1\r\nHost: docker\r\nContent-Length: 2\r\n\r\n{}").await.unwrap();
             far.readable().await.unwrap();
@@ -463,12 +473,12 @@ pub(crate) mod tests {
             far.read_to_string(&mut said).await.unwrap();
             assert_eq!((head.ends_with(b"\r\n\r\n"), said.as_str()), (true, "said"));
         };
-        tokio::join!(server.clone().converse(Connection::new(Box::new(near), guest)), talked);
+        tokio::join!(server.clone().serve_http(Connection::new(Box::new(near), guest)), talked);
     }
 
     #[tokio::test(start_paused = true)]
     async fn nobody_is_waited_for_who_never_ends_a_request() {
-        async fn take(_: Ignored) {}
+        async fn take(_: IgnoredBody) {}
         let server = server(Router::new().route("/", post(take)));
         for (asked, answer) in [
             ("", ""),
@@ -477,14 +487,14 @@ pub(crate) mod tests {
         ] {
             let (near, mut far) = tokio::io::duplex(1 << 12);
             let place = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
-            let guest = Guest::new(place, &server.present);
+            let guest = ConnectionPermit::new(place, &server.present);
             let waited = async {
                 far.write_all(asked.as_bytes()).await.unwrap();
                 let mut said = String::new();
                 far.read_to_string(&mut said).await.unwrap();
                 assert_eq!(said.get(..12).unwrap_or_default(), answer, "{said}");
             };
-            tokio::join!(server.clone().converse(Connection::new(Box::new(near), guest)), waited);
+            tokio::join!(server.clone().serve_http(Connection::new(Box::new(near), guest)), waited);
         }
         server.present.subscribe().wait_for(|present| present.guests == 0).await.unwrap();
     }
@@ -493,36 +503,36 @@ pub(crate) mod tests {
     async fn who_finds_no_place_waits_until_somebody_hangs_up() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("docker.sock");
-        let terms = Terms { mode: 0o600, ..Terms::default() };
+        let terms = ServeOptions { mode: 0o600, ..ServeOptions::default() };
         let socket = Socket::open(Listening::Unix(path.clone()), &terms, Path::new("/nowhere")).await.unwrap();
-        let door = Door { socket, places: Arc::new(Semaphore::new(1)) };
+        let door = LimitedListener { socket, places: Arc::new(Semaphore::new(1)) };
         let server = server(Router::new());
         let _clients = [UnixStream::connect(&path).await.unwrap(), UnixStream::connect(&path).await.unwrap()];
-        let first = server.admit(&door).await.unwrap();
-        assert!(server.admit(&door).now_or_never().is_none());
+        let first = server.accept_with_permit(&door).await.unwrap();
+        assert!(server.accept_with_permit(&door).now_or_never().is_none());
         drop(first);
-        server.admit(&door).await.unwrap();
+        server.accept_with_permit(&door).await.unwrap();
     }
 
     #[tokio::test]
     async fn nobody_is_left_alone_who_is_there() {
-        let present = watch::Sender::new(Present::default());
+        let present = watch::Sender::new(ActivityCounts::default());
         let place = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
-        let guest = Guest::new(place, &present);
-        assert_eq!(deserted(present.subscribe(), Some(Duration::ZERO)).now_or_never(), None);
-        let program = PRESENT.sync_scope(present.clone(), AtWork::program);
+        let guest = ConnectionPermit::new(place, &present);
+        assert_eq!(wait_until_idle(present.subscribe(), Some(Duration::ZERO)).now_or_never(), None);
+        let program = PRESENT.sync_scope(present.clone(), ActivityGuard::for_exec);
         drop(guest);
-        assert_eq!(deserted(present.subscribe(), Some(Duration::ZERO)).now_or_never(), None);
+        assert_eq!(wait_until_idle(present.subscribe(), Some(Duration::ZERO)).now_or_never(), None);
         drop(program);
-        deserted(present.subscribe(), Some(Duration::ZERO)).await;
-        assert_eq!(deserted(present.subscribe(), None).now_or_never(), None);
+        wait_until_idle(present.subscribe(), Some(Duration::ZERO)).await;
+        assert_eq!(wait_until_idle(present.subscribe(), None).now_or_never(), None);
     }
 
     #[tokio::test]
     async fn tcp_needs_a_word_about_who_may_connect() {
         let directory = tempfile::tempdir().unwrap();
         let listening = vec![Listening::Tcp("127.0.0.1:0".parse().unwrap())];
-        let refused = serve(node(directory.path()), listening, &Terms::default(), std::future::pending()).await;
+        let refused = serve(node(directory.path()), listening, &ServeOptions::default(), std::future::pending()).await;
         assert!(matches!(refused, Err(ServeError::Unprotected(_))));
     }
 }

@@ -19,7 +19,7 @@ use skep_engine::{Error, ErrorKind};
 use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::query::Body;
-use crate::response::value;
+use crate::response::to_json_value;
 use crate::version::Version;
 
 const NO_PLUGINS: &str = "skep has no plugins: use volume mount options for filesystems that the kernel supports, \
@@ -34,8 +34,8 @@ pub(crate) fn routes() -> Router<Node> {
         .route("/system/df", get(usage::disk_usage))
         .route("/auth", post(authenticate))
         .route("/build", post(build::build))
-        .route("/session", post(buildkit::attend))
-        .route("/grpc", post(buildkit::answer))
+        .route("/session", post(buildkit::relay_session))
+        .route("/grpc", post(buildkit::relay_grpc))
         .route("/plugins", get(plugins))
         .route("/plugins/{*address}", any(no_plugin))
 }
@@ -44,14 +44,14 @@ async fn ping(State(node): State<Node>, asked: HeaderMap) -> impl IntoResponse {
     let headers = [
         ("cache-control", "no-cache, no-store, must-revalidate"),
         ("pragma", "no-cache"),
-        ("builder-version", buildkit::builder(&node.builds, &asked)),
-        ("swarm", standing(&node.engine.swarm_info().await)),
+        ("builder-version", buildkit::builder_version(&node.builds, &asked)),
+        ("swarm", swarm_header_value(&node.engine.swarm_info().await)),
     ];
     (headers, "OK")
 }
 
 /// The node's swarm state, for the `Swarm` header of a ping.
-fn standing(swarm: &SwarmInfo) -> &'static str {
+fn swarm_header_value(swarm: &SwarmInfo) -> &'static str {
     match (swarm.local_node_state.as_str(), swarm.control_available) {
         ("active", true) => "active/manager",
         ("active", false) => "active/worker",
@@ -67,10 +67,10 @@ async fn version() -> Json<Program> {
 }
 
 async fn info(State(node): State<Node>, version: Version) -> Result<Json<Value>> {
-    Ok(Json(shape(node.engine.daemon_info().await?, version)))
+    Ok(Json(info_for_version(node.engine.daemon_info().await?, version)))
 }
 
-fn shape(mut info: Info, version: Version) -> Value {
+fn info_for_version(mut info: Info, version: Version) -> Value {
     if version < Version(25) {
         let name = |option: &String| {
             let name = option.split(',').next().unwrap_or_default();
@@ -94,7 +94,7 @@ fn shape(mut info: Info, version: Version) -> Value {
         info.discovered_devices.get_or_insert_default();
         (info.bridge_nf_iptables, info.bridge_nf_ip6tables) = (None, None);
     }
-    let mut told = value(&info);
+    let mut told = to_json_value(&info);
     if version >= Version(49) {
         told["FirewallBackend"] = json!({ "Driver": "nftables" });
     }
@@ -130,7 +130,11 @@ mod tests {
     #[test]
     fn a_node_s_part_is_one_word() {
         let standing = |state: &str, control_available| {
-            standing(&SwarmInfo { local_node_state: state.to_owned(), control_available, ..SwarmInfo::default() })
+            swarm_header_value(&SwarmInfo {
+                local_node_state: state.to_owned(),
+                control_available,
+                ..SwarmInfo::default()
+            })
         };
         assert_eq!([standing("active", true), standing("active", false)], ["active/manager", "active/worker"]);
         assert_eq!([standing("locked", false), standing("inactive", false)], ["locked", "inactive"]);
@@ -146,7 +150,7 @@ mod tests {
                 runc_commit: Some(commit),
                 ..Info::default()
             };
-            shape(info, Version(version))
+            info_for_version(info, Version(version))
         };
         assert_eq!(shaped(24)["SecurityOptions"], json!(["seccomp"]));
         let (old, new) = (shaped(41), shaped(50));

@@ -25,22 +25,22 @@ use tokio_util::io::{StreamReader, SyncIoBridge};
 use crate::failure::{Failure, Result};
 
 /// Bytes that are passed on at once.
-const PIECE: usize = 64 << 10;
+const CHUNK_SIZE: usize = 64 << 10;
 /// Pieces that wait for the client.
-const WAITING: usize = 4;
+const CHUNK_QUEUE_LEN: usize = 4;
 /// How long a client may send or take nothing in the middle of an archive: a thread waits for it.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(600);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Maximum number of concurrent archive transfers. Each holds a blocking thread for as long as its client likes, and a
 /// build holds two; the rest of the runtime's 512 serve short calls.
 const ARCHIVES_MAX: usize = 128;
 
 /// Never closed. A request waits for a permit without holding a thread.
-static PLACES: Semaphore = Semaphore::const_new(ARCHIVES_MAX);
+static ARCHIVE_PERMITS: Semaphore = Semaphore::const_new(ARCHIVES_MAX);
 
 /// Counts of the activity that keeps the server from exiting when idle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Present {
+pub(crate) struct ActivityCounts {
     /// Open connections and work in progress for them.
     pub(crate) guests: usize,
     /// Exec processes whose exit code may still be requested. An explicit shutdown does not wait for them.
@@ -49,26 +49,26 @@ pub(crate) struct Present {
 
 tokio::task_local! {
     /// The server's activity counts, available in request handlers.
-    pub(crate) static PRESENT: watch::Sender<Present>;
+    pub(crate) static PRESENT: watch::Sender<ActivityCounts>;
 }
 
 /// Counts work as activity until dropped, even after its client has disconnected.
-pub(crate) struct AtWork {
-    present: Option<watch::Sender<Present>>,
-    count: fn(&mut Present) -> &mut usize,
+pub(crate) struct ActivityGuard {
+    present: Option<watch::Sender<ActivityCounts>>,
+    count: fn(&mut ActivityCounts) -> &mut usize,
 }
 
-impl AtWork {
-    fn begin() -> Self {
-        Self::counted(|present| &mut present.guests)
+impl ActivityGuard {
+    fn for_request() -> Self {
+        Self::increment(|present| &mut present.guests)
     }
 
     /// A program in a container.
-    pub(crate) fn program() -> Self {
-        Self::counted(|present| &mut present.programs)
+    pub(crate) fn for_exec() -> Self {
+        Self::increment(|present| &mut present.programs)
     }
 
-    fn counted(count: fn(&mut Present) -> &mut usize) -> Self {
+    fn increment(count: fn(&mut ActivityCounts) -> &mut usize) -> Self {
         let present = PRESENT.try_with(watch::Sender::clone).ok();
         if let Some(present) = &present {
             present.send_modify(|present| *count(present) += 1);
@@ -77,7 +77,7 @@ impl AtWork {
     }
 }
 
-impl Drop for AtWork {
+impl Drop for ActivityGuard {
     fn drop(&mut self) {
         if let Some(present) = &self.present {
             present.send_modify(|present| *(self.count)(present) -= 1);
@@ -86,10 +86,10 @@ impl Drop for AtWork {
 }
 
 /// Runs short blocking work on the blocking thread pool.
-pub(crate) async fn aside<T: Send + 'static, E: Into<Failure> + Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static, E: Into<Failure> + Send + 'static>(
     work: impl FnOnce() -> std::result::Result<T, E> + Send + 'static,
 ) -> Result<T> {
-    let at_work = AtWork::begin();
+    let at_work = ActivityGuard::for_request();
     let working = spawn_blocking(move || {
         let done = work();
         drop(at_work);
@@ -103,24 +103,24 @@ pub(crate) async fn aside<T: Send + 'static, E: Into<Failure> + Send + 'static>(
 
 /// Streams what `work` writes as the response body. An error before the first byte becomes the response; a later one
 /// aborts it.
-pub(crate) async fn written<E: Into<Failure> + Send + 'static>(
+pub(crate) async fn stream_response<E: Into<Failure> + Send + 'static>(
     content_type: &'static str,
     work: impl FnOnce(&mut (dyn Write + Send)) -> std::result::Result<(), E> + Send + 'static,
 ) -> Result<Response> {
-    written_within(SILENCE_MAX, content_type, work).await
+    stream_response_with_timeout(STALL_TIMEOUT, content_type, work).await
 }
 
-async fn written_within<E: Into<Failure> + Send + 'static>(
+async fn stream_response_with_timeout<E: Into<Failure> + Send + 'static>(
     patience: Duration,
     content_type: &'static str,
     work: impl FnOnce(&mut (dyn Write + Send)) -> std::result::Result<(), E> + Send + 'static,
 ) -> Result<Response> {
-    let place = PLACES.acquire().await.ok();
-    let (sender, mut pieces) = mpsc::channel(WAITING);
-    let output = Pieces { sender, patience, runtime: Handle::current() };
+    let place = ARCHIVE_PERMITS.acquire().await.ok();
+    let (sender, mut pieces) = mpsc::channel(CHUNK_QUEUE_LEN);
+    let output = ChunkWriter { sender, patience, runtime: Handle::current() };
     let working = spawn_blocking(move || {
         let _place = place;
-        let mut writer = io::BufWriter::with_capacity(PIECE, output);
+        let mut writer = io::BufWriter::with_capacity(CHUNK_SIZE, output);
         let done = work(&mut writer).map_err(Into::into);
         let flushed = writer.flush();
         done.and_then(|()| flushed.map_err(|error| Failure::bad_request(error.to_string())))
@@ -128,7 +128,7 @@ async fn written_within<E: Into<Failure> + Send + 'static>(
     let Some(first) = pieces.recv().await else {
         // The work ends with what went wrong, if anything did.
         working.await.unwrap_or_else(|_| Err(skep_engine::ErrorKind::Internal.into()))?;
-        return Ok(answer(content_type, Body::empty()));
+        return Ok(response_with_type(content_type, Body::empty()));
     };
     // A stalled client must also get an error if it resumes, or it would take the partial body as complete.
     let cut_off = stream::once(working).filter_map(|ended| {
@@ -140,27 +140,28 @@ async fn written_within<E: Into<Failure> + Send + 'static>(
         future::ready(why.map(Err))
     });
     let pieces = stream::iter([first]).chain(ReceiverStream::new(pieces)).map(Ok);
-    Ok(answer(content_type, Body::from_stream(pieces.chain(cut_off))))
+    Ok(response_with_type(content_type, Body::from_stream(pieces.chain(cut_off))))
 }
 
-fn answer(content_type: &'static str, body: Body) -> Response {
+fn response_with_type(content_type: &'static str, body: Body) -> Response {
     ([(header::CONTENT_TYPE, HeaderValue::from_static(content_type))], body).into_response()
 }
 
 /// A blocking writer that sends chunks to a client, with a timeout.
-struct Pieces {
+struct ChunkWriter {
     sender: mpsc::Sender<Bytes>,
     patience: Duration,
     /// Container files are read on dedicated threads, which have no runtime context.
     runtime: Handle,
 }
 
-impl Write for Pieces {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = Bytes::copy_from_slice(&bytes[..bytes.len().min(PIECE)]);
+        let piece = Bytes::copy_from_slice(&bytes[..bytes.len().min(CHUNK_SIZE)]);
         let length = piece.len();
         // The buffered writer retries after a failure; do not wait for the timeout again.
-        send(&self.runtime, &self.sender, piece, self.patience).inspect_err(|_| self.patience = Duration::ZERO)?;
+        send_blocking(&self.runtime, &self.sender, piece, self.patience)
+            .inspect_err(|_| self.patience = Duration::ZERO)?;
         Ok(length)
     }
 
@@ -170,7 +171,12 @@ impl Write for Pieces {
 }
 
 /// Queues an item for the client, failing if it reads nothing within the timeout. Blocks the thread.
-pub(crate) fn send<T>(runtime: &Handle, sender: &mpsc::Sender<T>, piece: T, patience: Duration) -> io::Result<()> {
+pub(crate) fn send_blocking<T>(
+    runtime: &Handle,
+    sender: &mpsc::Sender<T>,
+    piece: T,
+    patience: Duration,
+) -> io::Result<()> {
     runtime.block_on(sender.send_timeout(piece, patience)).map_err(|error| match error {
         SendTimeoutError::Timeout(_) => io::Error::new(io::ErrorKind::TimedOut, "the client has stopped reading"),
         SendTimeoutError::Closed(_) => io::ErrorKind::BrokenPipe.into(),
@@ -178,16 +184,16 @@ pub(crate) fn send<T>(runtime: &Handle, sender: &mpsc::Sender<T>, piece: T, pati
 }
 
 /// Runs blocking `work` with a reader over the request body.
-pub(crate) async fn read<T: Send + 'static, E: Into<Failure> + Send + 'static>(
+pub(crate) async fn read_body_blocking<T: Send + 'static, E: Into<Failure> + Send + 'static>(
     body: Body,
     work: impl FnOnce(&mut (dyn Read + Send)) -> std::result::Result<T, E> + Send + 'static,
 ) -> Result<T> {
-    let mut bytes = Box::pin(unless_silent(body.into_data_stream(), SILENCE_MAX).peekable());
+    let mut bytes = Box::pin(with_stall_timeout(body.into_data_stream(), STALL_TIMEOUT).peekable());
     // Take a permit only once the client has sent data.
     bytes.as_mut().peek().await;
-    let place = PLACES.acquire().await.ok();
+    let place = ARCHIVE_PERMITS.acquire().await.ok();
     let mut reader = SyncIoBridge::new(StreamReader::new(bytes));
-    aside(move || {
+    run_blocking(move || {
         let _place = place;
         work(&mut reader)
     })
@@ -195,7 +201,7 @@ pub(crate) async fn read<T: Send + 'static, E: Into<Failure> + Send + 'static>(
 }
 
 /// Yields an error when no data arrives within the timeout.
-fn unless_silent(bytes: BodyDataStream, patience: Duration) -> impl Stream<Item = io::Result<Bytes>> + Send {
+fn with_stall_timeout(bytes: BodyDataStream, patience: Duration) -> impl Stream<Item = io::Result<Bytes>> + Send {
     stream::unfold((bytes, patience), async |(mut bytes, patience)| {
         let piece = match timeout(patience, bytes.next()).await {
             Ok(piece) => piece?.map_err(io::Error::other),
@@ -209,7 +215,9 @@ fn unless_silent(bytes: BodyDataStream, patience: Duration) -> impl Stream<Item 
 
 /// Streams progress as one JSON object per line, as Docker does for pull, push and build. An error becomes the last
 /// line, since the status has already been sent.
-pub(crate) fn told<T: Serialize>(steps: impl futures::Stream<Item = Result<T>> + Send + 'static) -> Response {
+pub(crate) fn progress_response<T: Serialize>(
+    steps: impl futures::Stream<Item = Result<T>> + Send + 'static,
+) -> Response {
     let lines = steps.map(|step| {
         let line = match step {
             Ok(step) => serde_json::to_vec(&step),
@@ -230,7 +238,7 @@ pub(crate) fn told<T: Serialize>(steps: impl futures::Stream<Item = Result<T>> +
 ///
 /// # Errors
 /// The first item is an error.
-pub(crate) async fn begun<T: Send + 'static>(
+pub(crate) async fn check_first_item<T: Send + 'static>(
     steps: impl futures::Stream<Item = Result<T>> + Send + 'static,
 ) -> Result<impl futures::Stream<Item = Result<T>> + Send + 'static> {
     let mut steps = Box::pin(steps);
@@ -251,30 +259,33 @@ mod tests {
     async fn an_archive_is_passed_on_as_it_is_written() {
         let work = |output: &mut (dyn Write + Send)| -> Result<()> {
             // As the files of containers are.
-            std::thread::scope(|scope| scope.spawn(|| output.write_all(&vec![7; 3 * PIECE]).unwrap()).join().unwrap());
+            std::thread::scope(|scope| {
+                scope.spawn(|| output.write_all(&vec![7; 3 * CHUNK_SIZE]).unwrap()).join().unwrap()
+            });
             Ok(())
         };
-        let answer = written("application/x-tar", work).await.unwrap();
-        assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), vec![7; 3 * PIECE]);
+        let answer = stream_response("application/x-tar", work).await.unwrap();
+        assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), vec![7; 3 * CHUNK_SIZE]);
     }
 
     #[tokio::test]
     async fn an_error_before_the_first_byte_is_the_answer() {
-        let refused = written("application/x-tar", |_: &mut (dyn Write + Send)| Err(Failure::bad_request("no"))).await;
+        let refused =
+            stream_response("application/x-tar", |_: &mut (dyn Write + Send)| Err(Failure::bad_request("no"))).await;
         assert_eq!(refused.unwrap_err().message(), "no");
         let cut_off = |output: &mut (dyn Write + Send)| {
-            output.write_all(&vec![7; 2 * PIECE]).unwrap();
+            output.write_all(&vec![7; 2 * CHUNK_SIZE]).unwrap();
             Err(Failure::bad_request("no"))
         };
-        let answer = written("application/x-tar", cut_off).await.unwrap();
+        let answer = stream_response("application/x-tar", cut_off).await.unwrap();
         assert!(answer.into_body().collect().await.is_err());
     }
 
     #[tokio::test]
     async fn work_whose_client_has_left_is_somebody_who_is_there() {
-        let present = watch::Sender::new(Present::default());
+        let present = watch::Sender::new(ActivityCounts::default());
         let (end, ended) = std::sync::mpsc::channel::<()>();
-        let work = aside(move || ended.recv().map_err(|error| Failure::bad_request(error.to_string())));
+        let work = run_blocking(move || ended.recv().map_err(|error| Failure::bad_request(error.to_string())));
         // Asked once, it has begun; then it is dropped.
         assert!(PRESENT.scope(present.clone(), work).now_or_never().is_none());
         assert_eq!(present.borrow().guests, 1);
@@ -294,7 +305,7 @@ mod tests {
                 client.try_send(Ok(Bytes::from("begun"))).unwrap();
                 clients.push(client);
                 let (begin, body) = (begin.clone(), Body::from_stream(ReceiverStream::new(pieces)));
-                uploads.spawn(read(body, move |input: &mut (dyn Read + Send)| {
+                uploads.spawn(read_body_blocking(body, move |input: &mut (dyn Read + Send)| {
                     begin.send(()).unwrap();
                     io::copy(input, &mut io::sink()).map_err(|error| Failure::bad_request(error.to_string()))
                 }));
@@ -302,7 +313,7 @@ mod tests {
             for _ in 0..ARCHIVES_MAX {
                 begun.recv().await.unwrap();
             }
-            let other = aside(|| Ok::<_, Failure>(()));
+            let other = run_blocking(|| Ok::<_, Failure>(()));
             timeout(Duration::from_secs(60), other).await.unwrap().unwrap();
             assert!(begun.try_recv().is_err());
             // When others hang up, it is the last one's turn.
@@ -315,7 +326,7 @@ mod tests {
     #[tokio::test]
     async fn nobody_waits_for_ever_for_the_rest_of_an_archive() {
         let begun = stream::iter([Ok::<_, io::Error>(Bytes::from("begun"))]).chain(stream::pending());
-        let bytes = unless_silent(Body::from_stream(begun).into_data_stream(), Duration::from_millis(1));
+        let bytes = with_stall_timeout(Body::from_stream(begun).into_data_stream(), Duration::from_millis(1));
         let read: Vec<io::Result<Bytes>> = bytes.take(2).collect().await;
         assert_eq!(read[0].as_ref().unwrap(), "begun");
         assert_eq!(read[1].as_ref().unwrap_err().kind(), io::ErrorKind::TimedOut);
@@ -325,11 +336,11 @@ mod tests {
     async fn who_takes_nothing_for_too_long_is_waited_for_no_longer_and_cut_off() {
         let (tell, told) = tokio::sync::oneshot::channel();
         let work = |output: &mut (dyn Write + Send)| {
-            let written = output.write_all(&vec![7; 3 * WAITING * PIECE]);
+            let written = output.write_all(&vec![7; 3 * CHUNK_QUEUE_LEN * CHUNK_SIZE]);
             tell.send(written.as_ref().map_err(io::Error::kind).copied()).unwrap();
             written.map_err(|error| Failure::bad_request(error.to_string()))
         };
-        let answer = written_within(Duration::from_millis(1), "application/x-tar", work).await.unwrap();
+        let answer = stream_response_with_timeout(Duration::from_millis(1), "application/x-tar", work).await.unwrap();
         assert_eq!(told.await.unwrap(), Err(io::ErrorKind::TimedOut));
         assert!(answer.into_body().collect().await.is_err());
     }
@@ -338,7 +349,7 @@ mod tests {
     async fn a_body_is_read_while_it_comes() {
         let pieces = (0..10).map(|_| Ok::<_, io::Error>(Bytes::from(vec![1; 1000])));
         let body = Body::from_stream(futures::stream::iter(pieces));
-        let count = read(body, |input: &mut (dyn Read + Send)| {
+        let count = read_body_blocking(body, |input: &mut (dyn Read + Send)| {
             io::copy(input, &mut io::sink()).map_err(|error| Failure::bad_request(error.to_string()))
         });
         assert_eq!(count.await.unwrap(), 10_000);

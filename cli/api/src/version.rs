@@ -49,7 +49,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Version {
 ///
 /// # Errors
 /// The version is too old or too new; the messages are Docker's.
-pub(crate) fn take(mut request: Request) -> Result<Request> {
+pub(crate) fn strip_version_prefix(mut request: Request) -> Result<Request> {
     let path = request.uri().path();
     let Some((text, rest)) = path.strip_prefix("/v").and_then(|path| path.split_once('/')) else { return Ok(request) };
     if !text.starts_with(|first: char| first.is_ascii_digit()) {
@@ -83,7 +83,7 @@ mod tests {
 
     fn taken(address: &str) -> Result<(String, Option<Version>), String> {
         let request = Request::builder().uri(address).body(Body::empty()).unwrap();
-        let request = take(request).map_err(|failure| failure.message().to_owned())?;
+        let request = strip_version_prefix(request).map_err(|failure| failure.message().to_owned())?;
         Ok((request.uri().to_string(), request.extensions().get().copied()))
     }
 

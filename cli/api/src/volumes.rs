@@ -11,8 +11,8 @@ use skep_engine::{Error, ErrorKind};
 
 use crate::Node;
 use crate::failure::{Failure, Result};
-use crate::query::{Filtered, Flag, Optional, Query};
-use crate::transfer::aside;
+use crate::query::{FiltersParam, Flag, OptionalBody, Query};
+use crate::transfer::run_blocking;
 use crate::version::Version;
 
 pub(crate) fn routes() -> Router<Node> {
@@ -23,19 +23,19 @@ pub(crate) fn routes() -> Router<Node> {
         .route("/volumes/prune", post(prune))
 }
 
-async fn list(State(node): State<Node>, Filtered(filters): Filtered) -> Result<Json<List>> {
-    aside(move || node.engine.list_volumes(&filters)).await.map(Json)
+async fn list(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<List>> {
+    run_blocking(move || node.engine.list_volumes(&filters)).await.map(Json)
 }
 
 async fn inspect(State(node): State<Node>, Path(name): Path<String>) -> Result<Json<Volume>> {
-    aside(move || node.engine.inspect_volume(&name)).await.map(Json)
+    run_blocking(move || node.engine.inspect_volume(&name)).await.map(Json)
 }
 
 async fn create(
     State(node): State<Node>,
-    Optional(request): Optional<CreateRequest>,
+    OptionalBody(request): OptionalBody<CreateRequest>,
 ) -> Result<(StatusCode, Json<Volume>)> {
-    let volume = aside(move || node.engine.create_volume(&request)).await?;
+    let volume = run_blocking(move || node.engine.create_volume(&request)).await?;
     Ok((StatusCode::CREATED, Json(volume)))
 }
 
@@ -49,7 +49,7 @@ async fn update(Path(name): Path<String>) -> Failure {
 }
 
 #[derive(Deserialize)]
-struct Removal {
+struct RemoveParams {
     #[serde(default)]
     force: Flag,
 }
@@ -57,20 +57,20 @@ struct Removal {
 async fn remove(
     State(node): State<Node>,
     Path(name): Path<String>,
-    Query(asked): Query<Removal>,
+    Query(asked): Query<RemoveParams>,
 ) -> Result<StatusCode> {
-    aside(move || node.engine.remove_volume(&name, asked.force.0)).await?;
+    run_blocking(move || node.engine.remove_volume(&name, asked.force.0)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn prune(
     State(node): State<Node>,
     version: Version,
-    Filtered(mut filters): Filtered,
+    FiltersParam(mut filters): FiltersParam,
 ) -> Result<Json<PrunedVolumes>> {
     // Before API 1.42, named volumes were pruned too.
     if version < Version(42) {
         filters.set("all", "true");
     }
-    aside(move || node.engine.prune_volumes(&PruneVolumes { filters })).await.map(Json)
+    run_blocking(move || node.engine.prune_volumes(&PruneVolumes { filters })).await.map(Json)
 }

@@ -5,19 +5,19 @@ use tokio::sync::{Semaphore, oneshot};
 use crate::ErrorKind;
 use crate::error::{Error, Result};
 
-/// Maximum number of concurrent [`look`] calls.
-const LOOKS_MAX: usize = 8;
+/// Maximum number of concurrent [`blocking_read`] calls.
+const MAX_CONCURRENT_READS: usize = 8;
 
-static LOOKS: Semaphore = Semaphore::const_new(LOOKS_MAX);
+static READ_PERMITS: Semaphore = Semaphore::const_new(MAX_CONCURRENT_READS);
 
 /// Like [`tokio::task::spawn_blocking`], but type-erased: tokio's is monomorphized into dozens of functions for each
 /// closure and result type. The receiver gets nothing if the work does not complete.
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> oneshot::Receiver<T> {
-    fn begin(work: Box<dyn FnOnce() + Send>) {
+    fn spawn_boxed(work: Box<dyn FnOnce() + Send>) {
         drop(tokio::task::spawn_blocking(work));
     }
     let (done, result) = oneshot::channel();
-    begin(Box::new(move || drop(done.send(work()))));
+    spawn_boxed(Box::new(move || drop(done.send(work()))));
     result
 }
 
@@ -25,22 +25,22 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 ///
 /// # Errors
 /// The errors of `work`.
-pub async fn aside<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     match spawn_blocking(work).await {
         Ok(done) => done,
         Err(_) => Err(Error::new(ErrorKind::Internal, "the operation did not complete")),
     }
 }
 
-/// Like [`aside`], with a concurrency limit, for work that only reads files and never waits. Hundreds of watchers of
+/// Like [`run_blocking`], with a concurrency limit, for work that only reads files and never waits. Hundreds of watchers of
 /// one object all read it when it changes, and would each take a thread.
 ///
 /// # Errors
 /// The errors of `work`.
-pub async fn look<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+pub async fn blocking_read<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     // The semaphore is never closed. The permit is held until the work is done, even if the future is dropped.
-    let place = LOOKS.acquire().await.ok();
-    aside(move || {
+    let place = READ_PERMITS.acquire().await.ok();
+    run_blocking(move || {
         let seen = work();
         drop(place);
         seen
@@ -61,7 +61,7 @@ mod tests {
 
     #[tokio::test]
     async fn few_look_at_the_same_time() {
-        let all = Arc::new(Barrier::new(LOOKS_MAX + 1));
+        let all = Arc::new(Barrier::new(MAX_CONCURRENT_READS + 1));
         let meet = || {
             let all = Arc::clone(&all);
             move || {
@@ -69,16 +69,16 @@ mod tests {
                 Ok(())
             }
         };
-        let looks = (0..LOOKS_MAX).map(|_| {
+        let looks = (0..MAX_CONCURRENT_READS).map(|_| {
             let (begun, ended) = (meet(), meet());
-            look(move || begun().and_then(|()| ended()))
+            blocking_read(move || begun().and_then(|()| ended()))
         });
         let another = async {
-            aside(meet()).await.unwrap();
-            assert_eq!(LOOKS.available_permits(), 0);
-            let mut look = pin!(look(|| Ok(())));
+            run_blocking(meet()).await.unwrap();
+            assert_eq!(READ_PERMITS.available_permits(), 0);
+            let mut look = pin!(blocking_read(|| Ok(())));
             assert!(look.as_mut().now_or_never().is_none());
-            aside(meet()).await.unwrap();
+            run_blocking(meet()).await.unwrap();
             look.await
         };
         let (looked, another) = tokio::join!(join_all(looks), another);

@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::parts::{bytes_of, refusal, sending};
+use super::parts::{response_stream, stream_reader, to_grpc_status};
 use skep_base::error::{Error, Result};
 
 /// What an agent is called that a step does not name.
@@ -19,9 +19,9 @@ const DEFAULT: &str = "default";
 /// Which agent a connection is for.
 const ID: &str = "buildkit.ssh.id";
 /// Questions of the agents' protocol (draft-miller-ssh-agent): which keys there are, and for a signature.
-const ALLOWED: [u8; 2] = [11, 13];
+const ALLOWED_REQUESTS: [u8; 2] = [11, 13];
 /// The answer to all others: a failure.
-const REFUSAL: [u8; 5] = [0, 0, 0, 1, 5];
+const FAILURE_RESPONSE: [u8; 5] = [0, 0, 0, 1, 5];
 /// As OpenSSH's agent has it.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
 
@@ -52,11 +52,13 @@ impl Ssh for Agents {
     ) -> Result<Response<Self::ForwardAgentStream>, Status> {
         let id = request.metadata().get(ID).and_then(|id| id.to_str().ok()).unwrap_or_default();
         let socket = self.socket(id)?;
-        let mut agent = connect(&socket).await.map_err(|error| refusal(&error))?;
-        let mut questions = bytes_of(request.into_inner(), |part| part.data);
-        Ok(Response::new(sending(|sender| async move {
-            while let Ok(question) = message(&mut questions).await {
-                let data = answer(&question, &mut agent).await.map_err(|error| Status::aborted(error.to_string()))?;
+        let mut agent = connect(&socket).await.map_err(|error| to_grpc_status(&error))?;
+        let mut questions = stream_reader(request.into_inner(), |part| part.data);
+        Ok(Response::new(response_stream(|sender| async move {
+            while let Ok(question) = read_message(&mut questions).await {
+                let data = forward_if_allowed(&question, &mut agent)
+                    .await
+                    .map_err(|error| Status::aborted(error.to_string()))?;
                 if sender.send(BytesMessage { data }).await.is_err() {
                     break;
                 }
@@ -71,7 +73,7 @@ async fn connect(socket: &Path) -> Result<UnixStream> {
 }
 
 /// One message with its length.
-async fn message(source: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+async fn read_message(source: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let length = source.read_u32().await?;
     let size = usize::try_from(length).ok().filter(|size| *size <= MESSAGE_BYTES_MAX);
     let size = size.ok_or_else(|| io::Error::other("a message of the ssh agent is too long"))?;
@@ -81,12 +83,12 @@ async fn message(source: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     Ok(message)
 }
 
-async fn answer(question: &[u8], agent: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<Vec<u8>> {
-    if !question.get(size_of::<u32>()).is_some_and(|kind| ALLOWED.contains(kind)) {
-        return Ok(REFUSAL.to_vec());
+async fn forward_if_allowed(question: &[u8], agent: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<Vec<u8>> {
+    if !question.get(size_of::<u32>()).is_some_and(|kind| ALLOWED_REQUESTS.contains(kind)) {
+        return Ok(FAILURE_RESPONSE.to_vec());
     }
     agent.write_all(question).await?;
-    message(agent).await
+    read_message(agent).await
 }
 
 #[cfg(test)]
@@ -99,12 +101,12 @@ mod tests {
         let (mut agent, mut other) = tokio::io::duplex(64);
         other.write_all(&[0, 0, 0, 2, 14, 7]).await.unwrap();
         // To remove all keys is 19.
-        assert_eq!(answer(&[0, 0, 0, 1, 19], &mut agent).await.unwrap(), REFUSAL);
-        assert_eq!(answer(&[0, 0, 0, 2, 13, 1], &mut agent).await.unwrap(), [0, 0, 0, 2, 14, 7]);
+        assert_eq!(forward_if_allowed(&[0, 0, 0, 1, 19], &mut agent).await.unwrap(), FAILURE_RESPONSE);
+        assert_eq!(forward_if_allowed(&[0, 0, 0, 2, 13, 1], &mut agent).await.unwrap(), [0, 0, 0, 2, 14, 7]);
         drop(agent);
         let mut heard = Vec::new();
         other.read_to_end(&mut heard).await.unwrap();
         assert_eq!(heard, [0, 0, 0, 2, 13, 1]);
-        assert!(message(&mut [1_u8, 0, 0, 0].as_slice()).await.is_err());
+        assert!(read_message(&mut [1_u8, 0, 0, 0].as_slice()).await.is_err());
     }
 }

@@ -41,14 +41,14 @@ pub struct BuildPlace {
 }
 
 /// Builds the solve request, without its build and session ids.
-pub(crate) fn question(
+pub(crate) fn solve_request(
     request: &BuildImage,
     inputs: Vec<(String, String)>,
     output: &BuildPlace,
     cache: [&[BuildPlace]; 2],
 ) -> Result<SolveRequest> {
     let [from, to] = cache;
-    let mut attributes = attributes(request)?;
+    let mut attributes = frontend_attributes(request)?;
     attributes.extend(inputs);
     if !from.is_empty() {
         // The frontend does not get to see what the builder is told.
@@ -67,19 +67,23 @@ pub(crate) fn question(
         exporters: vec![Exporter { r#type: output.kind.clone(), attrs: details }],
         frontend: FRONTEND.to_owned(),
         frontend_attrs: attributes,
-        cache: Some(CacheOptions { imports: entries(from), exports: entries(to), ..CacheOptions::default() }),
+        cache: Some(CacheOptions {
+            imports: cache_entries(from),
+            exports: cache_entries(to),
+            ..CacheOptions::default()
+        }),
         entitlements: entitlements.map(|_| HOST_NETWORK.to_owned()).collect(),
         ..SolveRequest::default()
     })
 }
 
 /// The image names in these exporter attributes.
-pub(crate) fn names(result: &HashMap<String, String>) -> Vec<Reference> {
+pub(crate) fn exported_names(result: &HashMap<String, String>) -> Vec<Reference> {
     let said = result.get("name").into_iter().flat_map(|names| names.split(','));
     said.filter_map(|name| name.parse().ok()).collect()
 }
 
-fn entries(places: &[BuildPlace]) -> Vec<CacheOptionsEntry> {
+fn cache_entries(places: &[BuildPlace]) -> Vec<CacheOptionsEntry> {
     let entry = |place: &BuildPlace| CacheOptionsEntry {
         r#type: place.kind.clone(),
         attrs: place.attributes.clone().into_iter().collect(),
@@ -87,7 +91,7 @@ fn entries(places: &[BuildPlace]) -> Vec<CacheOptionsEntry> {
     places.iter().map(entry).collect()
 }
 
-fn attributes(request: &BuildImage) -> Result<HashMap<String, String>> {
+fn frontend_attributes(request: &BuildImage) -> Result<HashMap<String, String>> {
     let unknown = request.options.iter().find(|(name, _)| !OPTIONS.contains(&name.as_str()));
     let unknown = unknown.map(|(name, _)| name.as_str()).or(request.squash.then_some("squash"));
     if let Some(name) = unknown {
@@ -112,27 +116,27 @@ fn attributes(request: &BuildImage) -> Result<HashMap<String, String>> {
     }
     tell("no-cache", request.no_cache.then(String::new));
     tell("image-resolve-mode", request.pull.then(|| "pull".to_owned()));
-    tell("force-network-mode", request.values("network").last().map(network).transpose()?);
-    tell("shm-size", request.values("shm-size").last().map(size).transpose()?);
+    tell("force-network-mode", request.values("network").last().map(parse_network_mode).transpose()?);
+    tell("shm-size", request.values("shm-size").last().map(parse_shm_size).transpose()?);
     tell("ulimit", Some(request.values("ulimit").collect::<Vec<_>>().join(",")).filter(|all| !all.is_empty()));
-    let hosts = request.values("add-host").map(host).collect::<Result<Vec<_>>>()?;
+    let hosts = request.values("add-host").map(parse_extra_host).collect::<Result<Vec<_>>>()?;
     tell("add-hosts", Some(hosts.join(",")).filter(|all| !all.is_empty()));
     Ok(attributes)
 }
 
-fn network(mode: &str) -> Result<String> {
+fn parse_network_mode(mode: &str) -> Result<String> {
     match mode {
         "host" | "none" => Ok(mode.to_owned()),
         _ => Err(Error::bad_argument(format!("network mode {mode:?} not supported by buildkit: use host or none"))),
     }
 }
 
-fn size(text: &str) -> Result<String> {
+fn parse_shm_size(text: &str) -> Result<String> {
     parse_binary_size(text).map(|size| size.to_string()).map_err(|error| Error::bad_argument(error.to_string()))
 }
 
 /// `NAME:ADDRESS` or `NAME=ADDRESS`.
-fn host(text: &str) -> Result<String> {
+fn parse_extra_host(text: &str) -> Result<String> {
     let pair = text.split_once('=').or_else(|| text.split_once(':'));
     let (name, address) = pair.ok_or_else(|| Error::bad_argument(format!("invalid host {text}")))?;
     Ok(format!("{name}={}", address.trim_matches(['[', ']'])))
@@ -174,7 +178,7 @@ mod tests {
         };
         let output = BuildPlace { kind: "docker".to_owned(), ..BuildPlace::default() };
         let inputs = vec![("filename".to_owned(), "x".to_owned())];
-        let asked = question(&request, inputs, &output, [std::slice::from_ref(&from), &[]]).unwrap();
+        let asked = solve_request(&request, inputs, &output, [std::slice::from_ref(&from), &[]]).unwrap();
         let told: BTreeMap<&str, &str> =
             asked.frontend_attrs.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         let expected = BTreeMap::from([
@@ -195,15 +199,15 @@ mod tests {
         assert_eq!(asked.entitlements, [HOST_NETWORK]);
         assert_eq!(asked.exporters[0].attrs["name"], "docker.io/library/a:latest,r.example/b:2");
         assert_eq!(asked.exporter_attrs_deprecated, asked.exporters[0].attrs);
-        assert_eq!(names(&asked.exporters[0].attrs), request.tags);
+        assert_eq!(exported_names(&asked.exporters[0].attrs), request.tags);
     }
 
     #[test]
     fn what_buildkit_cannot_do_is_refused_by_its_name() {
         for (name, value) in [("memory", "1g"), ("network", "app"), ("shm-size", "x"), ("add-host", "x")] {
-            assert!(attributes(&request(&[(name, value)])).is_err(), "{name}");
+            assert!(frontend_attributes(&request(&[(name, value)])).is_err(), "{name}");
         }
         let squashed = BuildImage { squash: true, ..BuildImage::default() };
-        assert!(attributes(&squashed).unwrap_err().to_string().contains("--squash"));
+        assert!(frontend_attributes(&squashed).unwrap_err().to_string().contains("--squash"));
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The images of `FROM` and `COPY --from`, without the Dockerfile's own stages. `arguments` are the build arguments, as
 /// `NAME=VALUE`. Names that cannot be resolved are left to the builder.
-pub(crate) fn named_in(dockerfile: &str, arguments: &[&str]) -> BTreeSet<String> {
+pub(crate) fn parse_base_images(dockerfile: &str, arguments: &[&str]) -> BTreeSet<String> {
     let given: BTreeMap<&str, &str> = arguments.iter().filter_map(|argument| argument.split_once('=')).collect();
     let mut variables: BTreeMap<String, String> = BTreeMap::new();
     let (mut stages, mut images, mut has_begun) = (BTreeSet::new(), BTreeSet::new(), false);
@@ -25,7 +25,7 @@ pub(crate) fn named_in(dockerfile: &str, arguments: &[&str]) -> BTreeSet<String>
             "FROM" => {
                 has_begun = true;
                 let words: Vec<&str> = words.filter(|word| !word.starts_with("--")).collect();
-                let image = words.first().and_then(|word| expanded(word, &variables));
+                let image = words.first().and_then(|word| expand_variables(word, &variables));
                 let image = image.filter(|image| !stages.contains(&image.to_lowercase()));
                 if let [_, link, stage, ..] = words.as_slice()
                     && link.eq_ignore_ascii_case("as")
@@ -37,7 +37,7 @@ pub(crate) fn named_in(dockerfile: &str, arguments: &[&str]) -> BTreeSet<String>
             "COPY" => {
                 let from = words.find_map(|word| word.strip_prefix("--from="));
                 let is_stage = |name: &str| stages.contains(&name.to_lowercase()) || name.parse::<usize>().is_ok();
-                from.filter(|name| !is_stage(name)).and_then(|name| expanded(name, &variables))
+                from.filter(|name| !is_stage(name)).and_then(|name| expand_variables(name, &variables))
             }
             _ => None,
         };
@@ -47,7 +47,7 @@ pub(crate) fn named_in(dockerfile: &str, arguments: &[&str]) -> BTreeSet<String>
 }
 
 /// A word with its variables replaced; `None` where one is not known.
-fn expanded(word: &str, variables: &BTreeMap<String, String>) -> Option<String> {
+fn expand_variables(word: &str, variables: &BTreeMap<String, String>) -> Option<String> {
     let mut text = String::new();
     let mut rest = word;
     while let Some((before, after)) = rest.split_once('$') {
@@ -79,8 +79,8 @@ mod tests {
             FROM --platform=linux/amd64 golang:${VERSION} AS build\nARG BASE=late\nFROM $BASE \\\n  as Final\n\
             COPY --from=build /a /a\nCOPY --chown=1 --from=nginx:2 /b /b\nCOPY --from=0 /c /c\n\
             FROM scratch\nfrom final\nFROM x:$UNSET\nFROM y${UNSET:-z}\n";
-        let images: Vec<String> = named_in(dockerfile, &["VERSION=9", "OTHER"]).into_iter().collect();
+        let images: Vec<String> = parse_base_images(dockerfile, &["VERSION=9", "OTHER"]).into_iter().collect();
         assert_eq!(images, ["alpine", "golang:9", "nginx:2", "yz"]);
-        assert!(named_in("FROM ${x\nFROM\nCOPY", &[]).is_empty());
+        assert!(parse_base_images("FROM ${x\nFROM\nCOPY", &[]).is_empty());
     }
 }

@@ -17,7 +17,7 @@ use skep_base::error::{Error, Result};
 /// The only xattr that is sent: file capabilities. All others are specific to this host.
 const CAPABILITY: &str = "security.capability";
 /// Go's bits for what holds nothing: directories, links, devices and pipes.
-const NO_FILE: u32 = 1 << 31 | 1 << 27 | 1 << 26 | 1 << 25;
+const NON_REGULAR_MODE_BITS: u32 = 1 << 31 | 1 << 27 | 1 << 26 | 1 << 25;
 
 /// Where files are that BuildKit may ask for.
 #[derive(Debug, Clone)]
@@ -30,15 +30,15 @@ pub(crate) enum Directory {
 
 impl Directory {
     /// Its files as they are described to BuildKit, a directory before what is in it.
-    pub(crate) fn list(&self, wanted: &Wanted) -> Result<Vec<Stat>> {
+    pub(crate) fn list(&self, wanted: &FileFilter) -> Result<Vec<Stat>> {
         let root = match self {
             Self::Here(root) => root,
             Self::Made(files) => {
                 let described = files.iter().map(|(name, content)| Stat {
                     path: name.clone(),
                     mode: 0o644,
-                    size: signed(content.len() as u64),
-                    mod_time: made_time(content),
+                    size: saturating_i64(content.len() as u64),
+                    mod_time: content_mtime(content),
                     ..Stat::default()
                 });
                 return Ok(described.collect());
@@ -65,32 +65,32 @@ impl Directory {
 
 /// Whether something that was listed has content to be asked for.
 pub(crate) fn is_file(listed: &Stat) -> bool {
-    listed.mode & NO_FILE == 0
+    listed.mode & NON_REGULAR_MODE_BITS == 0
 }
 
 /// Which files are asked for.
 #[derive(Debug, Default)]
-pub(crate) struct Wanted {
+pub(crate) struct FileFilter {
     /// Unless it is all of them.
     pub only: Option<Patterns>,
     /// Less these.
     pub left_out: Patterns,
 }
 
-impl Wanted {
-    fn has(&self, path: &str) -> bool {
-        self.only.as_ref().is_none_or(|only| only.has(path)) && !self.left_out.has(path)
+impl FileFilter {
+    fn matches(&self, path: &str) -> bool {
+        self.only.as_ref().is_none_or(|only| only.matches(path)) && !self.left_out.matches(path)
     }
 
-    fn may_have_below(&self, directory: &str) -> bool {
-        self.only.as_ref().is_none_or(|only| only.has(directory) || only.may_have_below(directory))
-            && (!self.left_out.has(directory) || self.left_out.may_spare_below(directory))
+    fn may_match_below(&self, directory: &str) -> bool {
+        self.only.as_ref().is_none_or(|only| only.matches(directory) || only.may_match_below(directory))
+            && (!self.left_out.matches(directory) || self.left_out.may_have_exception_below(directory))
     }
 }
 
 struct Walk<'a> {
     root: &'a Path,
-    wanted: &'a Wanted,
+    wanted: &'a FileFilter,
     /// The directories on the way that are sent only if something in them is.
     above: Vec<(String, Metadata)>,
     /// What a file with several names was called first.
@@ -127,14 +127,14 @@ impl Walk<'_> {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(Error::file("read", &path)(error)),
         };
-        let (is_directory, is_wanted) = (status.is_dir(), self.wanted.has(&name));
+        let (is_directory, is_wanted) = (status.is_dir(), self.wanted.matches(&name));
         if is_wanted {
             for (name, status) in std::mem::take(&mut self.above) {
                 self.describe(name, &status)?;
             }
             self.describe(name.clone(), &status)?;
         }
-        if is_directory && self.wanted.may_have_below(&name) {
+        if is_directory && self.wanted.may_match_below(&name) {
             if !is_wanted {
                 self.above.push((name.clone(), status));
             }
@@ -161,7 +161,7 @@ impl Walk<'_> {
             FileType::Symlink => {
                 let link = fs::read_link(&path).map_err(Error::file("read", &path))?;
                 described.linkname = link.to_string_lossy().into_owned();
-                described.size = signed(status.size());
+                described.size = saturating_i64(status.size());
             }
             _ => self.describe_file(&name, status, &mut described),
         }
@@ -178,7 +178,7 @@ impl Walk<'_> {
                 return;
             }
         }
-        described.size = signed(status.size());
+        described.size = saturating_i64(status.size());
         described.devmajor = major(status.rdev()).into();
         described.devminor = minor(status.rdev()).into();
         if let Some(capability) = xattr::get(self.root.join(name), CAPABILITY).unwrap_or_default() {
@@ -187,16 +187,16 @@ impl Walk<'_> {
     }
 }
 
-fn signed(size: u64) -> i64 {
+fn saturating_i64(size: u64) -> i64 {
     i64::try_from(size).unwrap_or(i64::MAX)
 }
 
 /// An mtime derived from the content, because BuildKit reuses a file it has received if size and mtime are unchanged.
-fn made_time(content: &[u8]) -> i64 {
+fn content_mtime(content: &[u8]) -> i64 {
     let mut hasher = DefaultHasher::new();
     hasher.write(content);
     // Before 2007, which every file system can keep.
-    signed(hasher.finish() >> 4)
+    saturating_i64(hasher.finish() >> 4)
 }
 
 /// A mode as Go has it, which BuildKit is written in: its own bits for whatever is not a permission.
@@ -223,9 +223,9 @@ mod tests {
     use super::*;
 
     fn listed(root: &Path, only: Option<&[&str]>, left_out: &[&str]) -> Vec<String> {
-        let wanted = Wanted {
-            only: only.map(|only| Patterns::read(only).unwrap()),
-            left_out: Patterns::read(left_out).unwrap(),
+        let wanted = FileFilter {
+            only: only.map(|only| Patterns::parse(only).unwrap()),
+            left_out: Patterns::parse(left_out).unwrap(),
         };
         let found = Directory::Here(root.to_owned()).list(&wanted).unwrap();
         found.into_iter().map(|file| file.path).collect()
@@ -254,7 +254,7 @@ mod tests {
         fs::set_permissions(root.join("a"), fs::Permissions::from_mode(0o4755)).unwrap();
         fs::hard_link(root.join("a"), root.join("b")).unwrap();
         symlink("a", root.join("c")).unwrap();
-        let found = Directory::Here(root.to_owned()).list(&Wanted::default()).unwrap();
+        let found = Directory::Here(root.to_owned()).list(&FileFilter::default()).unwrap();
         let facts: Vec<_> = found.iter().map(|file| (file.mode, file.size, file.linkname.as_str(), file.uid)).collect();
         let program = 1 << 23 | 0o755;
         assert_eq!(facts, [(program, 4, "", 0), (program, 0, "a", 0), (1 << 27 | 0o777, 1, "a", 0)]);
@@ -266,7 +266,7 @@ mod tests {
     fn a_made_file_that_has_changed_does_not_look_the_same() {
         let listed = |text: &str| {
             let files = BTreeMap::from([("Dockerfile".to_owned(), text.as_bytes().to_vec())]);
-            Directory::Made(files).list(&Wanted::default()).unwrap()
+            Directory::Made(files).list(&FileFilter::default()).unwrap()
         };
         assert_eq!(listed("FROM a"), listed("FROM a"));
         assert_ne!(listed("FROM a"), listed("FROM b"));

@@ -15,9 +15,9 @@ use skep_runtime::unpack_here;
 use tokio_util::io::SyncIoBridge;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::parts::{bytes_of, refusal};
+use super::parts::{stream_reader, to_grpc_status};
 use crate::ImageLoader;
-use skep_base::blocking::aside;
+use skep_base::blocking::run_blocking;
 use skep_base::error::{Error, Result};
 
 /// Where what a build has made goes.
@@ -53,7 +53,7 @@ impl Export {
         *self.image.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn take(&self, mut archive: impl Read) -> Result<()> {
+    fn receive(&self, mut archive: impl Read) -> Result<()> {
         let mut target = self.target.lock().unwrap_or_else(PoisonError::into_inner);
         match std::mem::replace(&mut *target, BuildTarget::Elsewhere) {
             BuildTarget::Images => {
@@ -76,19 +76,19 @@ impl Export {
 }
 
 /// [`Export`], as BuildKit calls it.
-pub(crate) struct Exports(pub Arc<Export>);
+pub(crate) struct ExportService(pub Arc<Export>);
 
 #[tonic::async_trait]
-impl FileSend for Exports {
+impl FileSend for ExportService {
     type DiffCopyStream = BoxStream<'static, Result<BytesMessage, Status>>;
 
     async fn diff_copy(
         &self,
         request: Request<Streaming<BytesMessage>>,
     ) -> Result<Response<Self::DiffCopyStream>, Status> {
-        let archive = SyncIoBridge::new(bytes_of(request.into_inner(), |part| part.data));
+        let archive = SyncIoBridge::new(stream_reader(request.into_inner(), |part| part.data));
         let export = self.0.clone();
-        aside(move || export.take(archive)).await.map_err(|error| refusal(&error))?;
+        run_blocking(move || export.receive(archive)).await.map_err(|error| to_grpc_status(&error))?;
         Ok(Response::new(stream::empty().boxed()))
     }
 }

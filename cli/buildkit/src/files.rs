@@ -15,11 +15,11 @@ use tokio::sync::mpsc::error::TrySendError;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::directory::{Directory, Wanted, is_file};
-use super::links::followed;
-use super::parts::{in_parts, refusal, sending};
+use super::directory::{Directory, FileFilter, is_file};
+use super::links::resolve_follow_paths;
+use super::parts::{read_in_chunks, response_stream, to_grpc_status};
 use super::patterns::Patterns;
-use skep_base::blocking::aside;
+use skep_base::blocking::run_blocking;
 use skep_base::error::{Error, Result};
 
 /// The directories that a build may see, by the names that it has for them.
@@ -32,20 +32,22 @@ impl FileSync for Files {
     type TarStreamStream = BoxStream<'static, Result<Packet, Status>>;
 
     async fn diff_copy(&self, request: Request<Streaming<Packet>>) -> Result<Response<Self::DiffCopyStream>, Status> {
-        let asked = Asked::read(request.metadata());
+        let asked = SyncParams::from_metadata(request.metadata());
         let Some(directory) = self.0.get(&asked.directory).cloned() else {
             return Err(Status::not_found(format!("the build has no directory {:?}", asked.directory)));
         };
         let requests = request.into_inner();
-        Ok(Response::new(sending(|sender| async move {
+        Ok(Response::new(response_stream(|sender| async move {
             let listed = directory.clone();
-            let files = aside(move || listed.list(&asked.wanted(&listed)?)).await.map_err(|error| refusal(&error))?;
+            let files = run_blocking(move || listed.list(&asked.to_filter(&listed)?))
+                .await
+                .map_err(|error| to_grpc_status(&error))?;
             // Each file is asked for once, and then there is the end.
             let (hearing, heard) = mpsc::channel(files.len() + 1);
             // Cancel safe: when either has ended, the other has nothing left to do.
             tokio::select! {
-                shared = share(directory, files, heard, sender) => shared,
-                lost = hear(requests, hearing) => Err(lost),
+                shared = serve_files(directory, files, heard, sender) => shared,
+                lost = receive_requests(requests, hearing) => Err(lost),
             }
         })))
     }
@@ -59,7 +61,7 @@ impl FileSync for Files {
 }
 
 /// Takes each request as soon as it comes, so that few wait in the connection: the number of a file, or `None` for the end.
-async fn hear(
+async fn receive_requests(
     mut requests: impl Stream<Item = Result<Packet, Status>> + Unpin,
     hearing: mpsc::Sender<Option<u32>>,
 ) -> Status {
@@ -83,36 +85,36 @@ async fn hear(
 }
 
 /// Tells of all files, then sends those that are asked for, until BuildKit has everything.
-async fn share(
+async fn serve_files(
     directory: Directory,
     files: Vec<Stat>,
     mut requests: mpsc::Receiver<Option<u32>>,
     sender: mpsc::Sender<Packet>,
 ) -> Result<(), Status> {
     for file in &files {
-        give(&sender, PacketType::PacketStat, Some(file.clone())).await?;
+        send_packet(&sender, PacketType::PacketStat, Some(file.clone())).await?;
     }
-    give(&sender, PacketType::PacketStat, None).await?;
+    send_packet(&sender, PacketType::PacketStat, None).await?;
     while let Some(wanted) = requests.recv().await {
-        let Some(id) = wanted else { return give(&sender, PacketType::PacketFin, None).await };
+        let Some(id) = wanted else { return send_packet(&sender, PacketType::PacketFin, None).await };
         let file = usize::try_from(id).ok().and_then(|at| files.get(at)).filter(|file| is_file(file));
         let name = file.ok_or_else(|| Status::invalid_argument("there is no such file"))?.path.clone();
         let (directory, sender) = (directory.clone(), sender.clone());
-        let sent = aside(move || send(&directory, &name, id, &sender)).await;
-        sent.map_err(|error| refusal(&error))?;
+        let sent = run_blocking(move || send_file(&directory, &name, id, &sender)).await;
+        sent.map_err(|error| to_grpc_status(&error))?;
     }
     Ok(())
 }
 
-async fn give(sender: &mpsc::Sender<Packet>, kind: PacketType, stat: Option<Stat>) -> Result<(), Status> {
+async fn send_packet(sender: &mpsc::Sender<Packet>, kind: PacketType, stat: Option<Stat>) -> Result<(), Status> {
     let packet = Packet { r#type: kind.into(), stat, ..Packet::default() };
     sender.send(packet).await.map_err(|_| Status::cancelled("BuildKit closed the stream"))
 }
 
 /// Sends what a file holds, and an empty part for its end.
-fn send(directory: &Directory, name: &str, id: u32, sender: &mpsc::Sender<Packet>) -> Result<()> {
+fn send_file(directory: &Directory, name: &str, id: u32, sender: &mpsc::Sender<Packet>) -> Result<()> {
     let part = |data| Packet { r#type: PacketType::PacketData.into(), id, data, ..Packet::default() };
-    let sent = in_parts(directory.open(name)?, |data| sender.blocking_send(part(data)).is_ok());
+    let sent = read_in_chunks(directory.open(name)?, |data| sender.blocking_send(part(data)).is_ok());
     sent.map_err(Error::file("read", name.as_ref()))?;
     // If the receiver is gone, the end marker is not needed.
     sender.blocking_send(part(Vec::new())).ok();
@@ -121,7 +123,7 @@ fn send(directory: &Directory, name: &str, id: u32, sender: &mpsc::Sender<Packet
 
 /// The parameters in a request's metadata.
 #[derive(Debug, PartialEq, Eq)]
-struct Asked {
+struct SyncParams {
     directory: String,
     only: Vec<String>,
     left_out: Vec<String>,
@@ -129,8 +131,8 @@ struct Asked {
     followed: Vec<String>,
 }
 
-impl Asked {
-    fn read(metadata: &MetadataMap) -> Self {
+impl SyncParams {
+    fn from_metadata(metadata: &MetadataMap) -> Self {
         let values = |key: &str| {
             let is_encoded = metadata.contains_key(format!("{key}-encoded"));
             let values = metadata.get_all(key).iter().filter_map(|value| value.to_str().ok());
@@ -148,17 +150,17 @@ impl Asked {
         }
     }
 
-    fn wanted(&self, directory: &Directory) -> Result<Wanted> {
+    fn to_filter(&self, directory: &Directory) -> Result<FileFilter> {
         let read = |patterns: &[String]| {
             let unclear = |error| Error::bad_argument(format!("invalid file pattern: {error}"));
-            Patterns::read(patterns).map_err(unclear)
+            Patterns::parse(patterns).map_err(unclear)
         };
         let mut only = self.only.clone();
         if let Directory::Here(root) = directory {
-            only.extend(followed(root, &self.followed).into_iter().flatten());
+            only.extend(resolve_follow_paths(root, &self.followed).into_iter().flatten());
         }
         let only = (!only.is_empty()).then(|| read(&only)).transpose()?;
-        Ok(Wanted { only, left_out: read(&self.left_out)? })
+        Ok(FileFilter { only, left_out: read(&self.left_out)? })
     }
 }
 
@@ -180,12 +182,12 @@ mod tests {
         symlink("/etc/passwd", directory.path().join("b")).unwrap();
         let here = Directory::Here(directory.path().to_owned());
         for (id, is_sent) in [(0, true), (1, false), (2, false)] {
-            let files = here.list(&Wanted::default()).unwrap();
+            let files = here.list(&FileFilter::default()).unwrap();
             let (hearing, heard) = mpsc::channel(2);
             let (sender, _receiver) = mpsc::channel(8);
             hearing.try_send(Some(id)).unwrap();
             hearing.try_send(None).unwrap();
-            assert_eq!(share(here.clone(), files, heard, sender).await.is_ok(), is_sent, "{id}");
+            assert_eq!(serve_files(here.clone(), files, heard, sender).await.is_ok(), is_sent, "{id}");
         }
         assert!(here.open("a").is_ok() && here.open("b").is_err());
     }
@@ -195,7 +197,7 @@ mod tests {
         let (hearing, _heard) = mpsc::channel(1);
         let request = Packet { r#type: PacketType::PacketReq.into(), ..Packet::default() };
         let requests = stream::iter([Ok(request.clone()), Ok(request)]);
-        assert_eq!(hear(requests, hearing).await.code(), Code::ResourceExhausted);
+        assert_eq!(receive_requests(requests, hearing).await.code(), Code::ResourceExhausted);
     }
 
     #[test]
@@ -210,14 +212,14 @@ mod tests {
         ] {
             metadata.append(key, value.parse().unwrap());
         }
-        let asked = Asked::read(&metadata);
+        let asked = SyncParams::from_metadata(&metadata);
         assert_eq!((asked.directory.as_str(), asked.only.len()), ("context", 0));
         assert_eq!(
             (asked.left_out.as_slice(), asked.followed.as_slice()),
             (["*.log".to_owned(), "a b".to_owned()].as_slice(), ["ü x".to_owned()].as_slice())
         );
         let made = Directory::Made(BTreeMap::from([("Dockerfile".to_owned(), b"FROM scratch".to_vec())]));
-        let found = made.list(&asked.wanted(&made).unwrap()).unwrap();
+        let found = made.list(&asked.to_filter(&made).unwrap()).unwrap();
         assert_eq!((found[0].path.as_str(), found[0].size), ("Dockerfile", 12));
     }
 }

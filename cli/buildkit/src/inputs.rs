@@ -15,11 +15,11 @@ use skep_base::error::{Error, Result};
 const CONTEXT: &str = "context";
 const DOCKERFILE: &str = "dockerfile";
 /// What stands for the standard input.
-const INPUT: &str = "-";
+const STDIN_ARG: &str = "-";
 /// Where BuildKit finds what the session sends as one piece.
 const UPLOAD: &str = "http://buildkit-session/context";
 /// Offsets and magic numbers of tar, gzip, bzip2, xz and zstd.
-const ARCHIVES: [(usize, &[u8]); 5] =
+const ARCHIVE_MAGICS: [(usize, &[u8]); 5] =
     [(257, b"ustar"), (0, b"\x1f\x8b"), (0, b"BZh"), (0, b"\xfd7zXZ\0"), (0, b"\x28\xb5\x2f\xfd")];
 const HEADER_BYTES: u64 = 512;
 
@@ -36,29 +36,29 @@ pub(crate) struct Inputs {
 
 impl Inputs {
     /// `input` is what `-` stands for.
-    pub(crate) fn of(request: &BuildImage, input: Box<dyn Read + Send>) -> Result<Self> {
+    pub(crate) fn from_request(request: &BuildImage, input: Box<dyn Read + Send>) -> Result<Self> {
         let mut inputs = Self::default();
         let file = request.values("file").last();
         match (request.context.as_str(), file) {
-            (INPUT, Some(INPUT)) => {
+            (STDIN_ARG, Some(STDIN_ARG)) => {
                 return Err(Error::bad_argument("can't use stdin for both build context and dockerfile"));
             }
-            (INPUT, file) => inputs.take_input(input, file)?,
+            (STDIN_ARG, file) => inputs.use_stdin_context(input, file)?,
             (context, file) if Path::new(context).is_dir() => {
                 let path = std::path::absolute(context).map_err(Error::file("find", context.as_ref()))?;
                 inputs.shared = Digest::of(path.as_os_str().as_encoded_bytes()).hex();
                 match file {
-                    Some(INPUT) => inputs.take_dockerfile(input)?,
-                    Some(file) => inputs.find_dockerfile(context.as_ref(), file)?,
-                    None => inputs.look_for_dockerfile(context.as_ref()),
+                    Some(STDIN_ARG) => inputs.read_dockerfile_from(input)?,
+                    Some(file) => inputs.use_named_dockerfile(context.as_ref(), file)?,
+                    None => inputs.use_default_dockerfile(context.as_ref()),
                 }
                 inputs.directories.insert(CONTEXT.to_owned(), Directory::Here(path));
             }
             (context, file) if is_remote(context) => {
-                inputs.tell(CONTEXT, context);
+                inputs.add_attribute(CONTEXT, context);
                 match file {
-                    Some(INPUT) => inputs.take_dockerfile(input)?,
-                    Some(file) => inputs.tell("filename", file),
+                    Some(STDIN_ARG) => inputs.read_dockerfile_from(input)?,
+                    Some(file) => inputs.add_attribute("filename", file),
                     None => {}
                 }
             }
@@ -66,47 +66,47 @@ impl Inputs {
                 return Err(Error::bad_argument(format!("unable to prepare context: path {context:?} not found")));
             }
         }
-        request.values("build-context").try_for_each(|named| inputs.add(named))?;
+        request.values("build-context").try_for_each(|named| inputs.add_named_context(named))?;
         Ok(inputs)
     }
 
-    fn tell(&mut self, name: impl Into<String>, value: impl Into<String>) {
+    fn add_attribute(&mut self, name: impl Into<String>, value: impl Into<String>) {
         self.attributes.push((name.into(), value.into()));
     }
 
     /// An archive of files, or a Dockerfile that needs none.
-    fn take_input(&mut self, mut input: Box<dyn Read + Send>, file: Option<&str>) -> Result<()> {
+    fn use_stdin_context(&mut self, mut input: Box<dyn Read + Send>, file: Option<&str>) -> Result<()> {
         let mut start = Vec::new();
         input.by_ref().take(HEADER_BYTES).read_to_end(&mut start).map_err(Error::Pipe)?;
         let is_archive =
-            ARCHIVES.iter().any(|(at, magic)| start.get(*at..).is_some_and(|rest| rest.starts_with(magic)));
+            ARCHIVE_MAGICS.iter().any(|(at, magic)| start.get(*at..).is_some_and(|rest| rest.starts_with(magic)));
         let input = Box::new(io::Cursor::new(start).chain(input));
         if !is_archive {
             if file.is_some() {
                 return Err(Error::bad_argument("both stdin and --file provide a Dockerfile: use only one"));
             }
             self.directories.insert(CONTEXT.to_owned(), Directory::Made(BTreeMap::new()));
-            return self.take_dockerfile(input);
+            return self.read_dockerfile_from(input);
         }
-        self.tell(CONTEXT, UPLOAD);
+        self.add_attribute(CONTEXT, UPLOAD);
         if let Some(file) = file {
-            self.tell("filename", file);
+            self.add_attribute("filename", file);
         }
         self.upload = Some(input);
         Ok(())
     }
 
-    fn take_dockerfile(&mut self, mut input: impl Read) -> Result<()> {
+    fn read_dockerfile_from(&mut self, mut input: impl Read) -> Result<()> {
         let mut text = Vec::new();
         input.read_to_end(&mut text).map_err(Error::Pipe)?;
         let files = BTreeMap::from([("Dockerfile".to_owned(), text)]);
         self.directories.insert(DOCKERFILE.to_owned(), Directory::Made(files));
         // Also where the files are elsewhere.
-        self.tell("dockerfilekey", DOCKERFILE);
+        self.add_attribute("dockerfilekey", DOCKERFILE);
         Ok(())
     }
 
-    fn find_dockerfile(&mut self, context: &Path, file: &str) -> Result<()> {
+    fn use_named_dockerfile(&mut self, context: &Path, file: &str) -> Result<()> {
         let places = [PathBuf::from(file), context.join(file)];
         let found = places.iter().find(|path| path.is_file());
         let found = found.ok_or_else(|| Error::bad_argument(format!("there is no Dockerfile at {file}")))?;
@@ -119,25 +119,25 @@ impl Inputs {
             files.insert(ignored, fs::read(&path).map_err(Error::file("read", &path))?);
         }
         self.directories.insert(DOCKERFILE.to_owned(), Directory::Made(files));
-        self.tell("filename", name);
+        self.add_attribute("filename", name);
         Ok(())
     }
 
     /// Also accepts buildah's name, `Containerfile`.
-    fn look_for_dockerfile(&mut self, context: &Path) {
+    fn use_default_dockerfile(&mut self, context: &Path) {
         self.directories.insert(DOCKERFILE.to_owned(), Directory::Here(context.to_owned()));
         if !context.join("Dockerfile").exists() && context.join("Containerfile").exists() {
-            self.tell("filename", "Containerfile");
+            self.add_attribute("filename", "Containerfile");
         }
     }
 
     /// `NAME=PLACE`
-    fn add(&mut self, named: &str) -> Result<()> {
+    fn add_named_context(&mut self, named: &str) -> Result<()> {
         let invalid = || Error::bad_argument(format!("invalid context value: {named}, expected key=value"));
         let (name, place) = named.split_once('=').ok_or_else(invalid)?;
-        self.tell("frontend.caps", "moby.buildkit.frontend.contexts+forward");
+        self.add_attribute("frontend.caps", "moby.buildkit.frontend.contexts+forward");
         if is_remote(place) {
-            self.tell(format!("context:{name}"), place);
+            self.add_attribute(format!("context:{name}"), place);
             return Ok(());
         }
         if !Path::new(place).is_dir() {
@@ -147,7 +147,7 @@ impl Inputs {
         }
         // The prefix avoids a clash with the names of the build's own directories.
         let key = format!("named-{name}");
-        self.tell(format!("context:{name}"), format!("local:{key}"));
+        self.add_attribute(format!("context:{name}"), format!("local:{key}"));
         self.directories.insert(key, Directory::Here(place.into()));
         Ok(())
     }
@@ -161,13 +161,13 @@ fn is_remote(place: &str) -> bool {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use super::super::directory::Wanted;
+    use super::super::directory::FileFilter;
     use super::*;
 
     fn inputs(context: &str, options: &[(&str, &str)], input: &[u8]) -> Result<Inputs> {
         let options = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let request = BuildImage { context: context.to_owned(), options, ..BuildImage::default() };
-        Inputs::of(&request, Box::new(io::Cursor::new(input.to_vec())))
+        Inputs::from_request(&request, Box::new(io::Cursor::new(input.to_vec())))
     }
 
     fn told(inputs: &Inputs, name: &str) -> Option<String> {
@@ -192,7 +192,7 @@ mod tests {
         fs::write(directory.path().join("sub/other.dockerignore"), "*").unwrap();
         fs::write(directory.path().join("sub/secret"), "x").unwrap();
         let named = inputs(path, &[("file", "sub/other")], b"").unwrap();
-        let sent = named.directories[DOCKERFILE].list(&Wanted::default()).unwrap();
+        let sent = named.directories[DOCKERFILE].list(&FileFilter::default()).unwrap();
         assert_eq!(sent.iter().map(|file| file.path.as_str()).collect::<Vec<_>>(), ["other", "other.dockerignore"]);
         assert_eq!(dockerfile(&named), "FROM b");
         assert_eq!(dockerfile(&inputs(path, &[("file", "-")], b"FROM c").unwrap()), "FROM c");

@@ -45,13 +45,15 @@ pub use self::attributes::BuildPlace;
 pub use self::export::BuildTarget;
 use self::export::Export;
 use self::inputs::Inputs;
-pub use self::progress::{BuildNews, BuildStep, StepCount, StepOutput};
+#[allow(deprecated)]
+pub use self::progress::BuildNews;
+pub use self::progress::{BuildProgress, BuildStep, StepCount, StepOutput};
 pub use self::relay::BuildRelay;
 pub use self::request::BuildImage;
 pub use self::server::BuildKit;
 pub use self::services::BuildSecret;
 use self::session::Session;
-use skep_base::blocking::aside;
+use skep_base::blocking::run_blocking;
 use skep_base::error::{Error, Result, chain_of};
 use skep_common::ErrorKind;
 
@@ -62,7 +64,7 @@ const HEADER_BYTES_MAX: u32 = 4 << 20;
 /// BuildKit asks for each file in a message of a few bytes. How many of those may wait in a connection goes by its window.
 const WINDOW: u32 = 1 << 30;
 /// How long to wait for remaining progress after a build has ended.
-const LAST_WORDS: Duration = Duration::from_secs(3);
+const FINAL_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The inputs and outputs of a build besides the Dockerfile and Docker's flags.
 pub struct BuildSession {
@@ -113,18 +115,21 @@ impl BuildKit {
         loader: impl ImageLoader,
         request: BuildImage,
         build: BuildSession,
-        told: &(dyn Fn(BuildNews) + Sync),
+        told: &(dyn Fn(BuildProgress) + Sync),
     ) -> Result<BuildResult> {
         let control = ControlClient::new(self.connect().await?).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let BuildSession { input, secrets, agents, credentials, cache_from, cache_to, output, target } = build;
-        let (request, inputs) = aside(move || {
-            let inputs = Inputs::of(&request, input)?;
+        let (request, inputs) = run_blocking(move || {
+            let inputs = Inputs::from_request(&request, input)?;
             Ok((request, inputs))
         })
         .await?;
-        let question = attributes::question(&request, inputs.attributes, &output, [&cache_from, &cache_to])?;
-        let export =
-            Arc::new(Export::new(Arc::new(loader), target, attributes::names(&question.exporter_attrs_deprecated)));
+        let question = attributes::solve_request(&request, inputs.attributes, &output, [&cache_from, &cache_to])?;
+        let export = Arc::new(Export::new(
+            Arc::new(loader),
+            target,
+            attributes::exported_names(&question.exporter_attrs_deprecated),
+        ));
         let session = Session {
             id: random_id(),
             shared: inputs.shared,
@@ -148,10 +153,10 @@ impl BuildKit {
             }
         };
         let answer = done.map_err(|failure| {
-            told(BuildNews { place: progress::place(&failure), ..BuildNews::default() });
-            explain(&failure)
+            told(BuildProgress { place: progress::error_source_excerpt(&failure), ..BuildProgress::default() });
+            to_build_error(&failure)
         })?;
-        Ok(BuildResult { image: export.image(), details: progress::details(answer) })
+        Ok(BuildResult { image: export.image(), details: progress::decode_exporter_response(answer) })
     }
 }
 
@@ -159,9 +164,9 @@ impl BuildKit {
 async fn solve(
     mut control: ControlClient<Channel>,
     question: SolveRequest,
-    told: &(dyn Fn(BuildNews) + Sync),
+    told: &(dyn Fn(BuildProgress) + Sync),
 ) -> Result<HashMap<String, String>, Status> {
-    let mut following = pin!(follow(control.clone(), question.r#ref.clone(), told));
+    let mut following = pin!(stream_progress(control.clone(), question.r#ref.clone(), told));
     let mut solving = pin!(control.solve(question));
     let mut is_told = false;
     let solved = loop {
@@ -172,23 +177,23 @@ async fn solve(
         }
     };
     if !is_told {
-        timeout(LAST_WORDS, following).await.ok();
+        timeout(FINAL_STATUS_TIMEOUT, following).await.ok();
     }
     solved.map(|answer| answer.into_inner().exporter_response)
 }
 
 /// Streams progress to `told`. A failure here does not fail the build.
-async fn follow(mut control: ControlClient<Channel>, build: String, told: &(dyn Fn(BuildNews) + Sync)) {
+async fn stream_progress(mut control: ControlClient<Channel>, build: String, told: &(dyn Fn(BuildProgress) + Sync)) {
     let Ok(news) = control.status(StatusRequest { r#ref: build }).await else { return };
     let mut news = news.into_inner();
     while let Ok(Some(heard)) = news.message().await {
-        told(BuildNews::read(heard));
+        told(BuildProgress::from_status(heard));
         // There may always be more, and others want their turn.
         yield_now().await;
     }
 }
 
-fn explain(failure: &Status) -> Error {
+fn to_build_error(failure: &Status) -> Error {
     let kind = match failure.code() {
         tonic::Code::Unavailable => ErrorKind::Unavailable,
         _ => ErrorKind::BadArgument,

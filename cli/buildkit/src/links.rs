@@ -4,23 +4,23 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use super::patterns::{Patterns, cleaned, is_pattern};
+use super::patterns::{Patterns, clean_path, is_pattern};
 
 /// What has to be sent of a directory for these paths to be there; `None`: all of it.
-pub(crate) fn followed(root: &Path, paths: &[String]) -> Option<BTreeSet<String>> {
-    let mut links = Links { root, found: BTreeSet::new() };
+pub(crate) fn resolve_follow_paths(root: &Path, paths: &[String]) -> Option<BTreeSet<String>> {
+    let mut links = SymlinkResolver { root, found: BTreeSet::new() };
     paths.iter().for_each(|path| links.follow(path));
     (!links.found.contains("")).then_some(links.found)
 }
 
-struct Links<'a> {
+struct SymlinkResolver<'a> {
     root: &'a Path,
     found: BTreeSet<String>,
 }
 
-impl Links<'_> {
+impl SymlinkResolver<'_> {
     fn follow(&mut self, path: &str) {
-        let path = cleaned(path);
+        let path = clean_path(path);
         let ends = path.match_indices('/').map(|(at, _)| at).chain([path.len()]);
         for end in ends {
             let (current, rest) = path.split_at(end);
@@ -40,18 +40,18 @@ impl Links<'_> {
     fn targets(&self, path: &str) -> Vec<String> {
         let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
         let names = match is_pattern(name) {
-            true => self.names(parent, name),
+            true => self.matching_names(parent, name),
             false => vec![name.to_owned()],
         };
         let links = names.iter().filter_map(|name| fs::read_link(self.root.join(parent).join(name)).ok());
         links.map(|link| Path::new("/").join(parent).join(link).to_string_lossy().into_owned()).collect()
     }
 
-    fn names(&self, directory: &str, pattern: &str) -> Vec<String> {
-        let Ok(pattern) = Patterns::read(&[pattern]) else { return Vec::new() };
+    fn matching_names(&self, directory: &str, pattern: &str) -> Vec<String> {
+        let Ok(pattern) = Patterns::parse(&[pattern]) else { return Vec::new() };
         let entries = fs::read_dir(self.root.join(directory)).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-        names.filter(|name| pattern.has(name)).collect()
+        names.filter(|name| pattern.matches(name)).collect()
     }
 }
 
@@ -80,9 +80,9 @@ mod tests {
             ("l?/file", vec!["a/b/file", "a/file", "c", "l?"]),
             ("*.txt", vec!["*.txt"]),
         ] {
-            let sent = followed(root, &[path.to_owned()]).unwrap();
+            let sent = resolve_follow_paths(root, &[path.to_owned()]).unwrap();
             assert_eq!(sent.iter().map(String::as_str).collect::<Vec<_>>(), found, "{path}");
         }
-        assert_eq!(followed(root, &["a".to_owned(), "/".to_owned()]), None);
+        assert_eq!(resolve_follow_paths(root, &["a".to_owned(), "/".to_owned()]), None);
     }
 }

@@ -15,23 +15,23 @@ use tonic::{Status, Streaming};
 use skep_base::error::{Error, chain_of};
 
 /// Bytes of one part; BuildKit takes up to 4 MB.
-const PART: usize = 128 << 10;
+const CHUNK_BYTES: usize = 128 << 10;
 /// Messages on their way into the answer.
-const DEPTH: usize = 8;
+const CHANNEL_CAPACITY: usize = 8;
 
 /// A response stream that `work` feeds for as long as the peer reads it.
-pub(crate) fn sending<T, F>(work: impl FnOnce(mpsc::Sender<T>) -> F) -> BoxStream<'static, Result<T, Status>>
+pub(crate) fn response_stream<T, F>(work: impl FnOnce(mpsc::Sender<T>) -> F) -> BoxStream<'static, Result<T, Status>>
 where
     T: Send + 'static,
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
-    let (sender, receiver) = mpsc::channel(DEPTH);
+    let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
     let failure = stream::once(work(sender)).filter_map(|done| ready(done.err().map(Err)));
     stream::select(ReceiverStream::new(receiver).map(Ok), failure).boxed()
 }
 
 /// The bytes that messages carry.
-pub(crate) fn bytes_of<T: 'static>(
+pub(crate) fn stream_reader<T: 'static>(
     messages: Streaming<T>,
     data: fn(T) -> Vec<u8>,
 ) -> impl AsyncRead + Send + Unpin + 'static {
@@ -43,10 +43,10 @@ pub(crate) fn bytes_of<T: 'static>(
 ///
 /// # Errors
 /// It cannot be read.
-pub(crate) fn in_parts(mut source: impl Read, mut give: impl FnMut(Vec<u8>) -> bool) -> io::Result<()> {
+pub(crate) fn read_in_chunks(mut source: impl Read, mut give: impl FnMut(Vec<u8>) -> bool) -> io::Result<()> {
     loop {
-        let mut part = Vec::with_capacity(PART);
-        source.by_ref().take(PART as u64).read_to_end(&mut part)?;
+        let mut part = Vec::with_capacity(CHUNK_BYTES);
+        source.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut part)?;
         if part.is_empty() || !give(part) {
             return Ok(());
         }
@@ -54,6 +54,6 @@ pub(crate) fn in_parts(mut source: impl Read, mut give: impl FnMut(Vec<u8>) -> b
 }
 
 /// How BuildKit is told of a failure here.
-pub(crate) fn refusal(error: &Error) -> Status {
+pub(crate) fn to_grpc_status(error: &Error) -> Status {
     Status::aborted(chain_of(error))
 }

@@ -26,13 +26,13 @@ impl Patterns {
     ///
     /// # Errors
     /// A pattern is invalid.
-    pub(crate) fn read<T: AsRef<str>>(patterns: &[T]) -> Result<Self, regex::Error> {
+    pub(crate) fn parse<T: AsRef<str>>(patterns: &[T]) -> Result<Self, regex::Error> {
         let patterns = patterns.iter().map(|pattern| pattern.as_ref().trim()).filter(|pattern| !pattern.is_empty());
-        patterns.map(Pattern::read).collect::<Result<_, _>>().map(Self)
+        patterns.map(Pattern::parse).collect::<Result<_, _>>().map(Self)
     }
 
     /// Whether the path or one of its parent directories matches.
-    pub(crate) fn has(&self, path: &str) -> bool {
+    pub(crate) fn matches(&self, path: &str) -> bool {
         self.0.iter().fold(false, |has, pattern| {
             match pattern.is_exception == has && pattern.expression.is_match(path) {
                 true => !has,
@@ -42,12 +42,12 @@ impl Patterns {
     }
 
     /// Whether something inside a directory may match although the directory does not.
-    pub(crate) fn may_have_below(&self, directory: &str) -> bool {
+    pub(crate) fn may_match_below(&self, directory: &str) -> bool {
         self.reaches_into(directory, false)
     }
 
     /// Whether something in a directory that is meant may be an exception.
-    pub(crate) fn may_spare_below(&self, directory: &str) -> bool {
+    pub(crate) fn may_have_exception_below(&self, directory: &str) -> bool {
         self.reaches_into(directory, true)
     }
 
@@ -60,16 +60,16 @@ impl Patterns {
 }
 
 impl Pattern {
-    fn read(text: &str) -> Result<Self, regex::Error> {
+    fn parse(text: &str) -> Result<Self, regex::Error> {
         let (text, is_exception) = text.strip_prefix('!').map_or((text, false), |text| (text, true));
-        let text = cleaned(text);
+        let text = clean_path(text);
         let beginning = text.split(WILDCARDS).next().unwrap_or_default().to_owned();
-        Ok(Self { expression: Regex::new(&expression(&text))?, beginning, is_exception })
+        Ok(Self { expression: Regex::new(&to_regex(&text))?, beginning, is_exception })
     }
 }
 
 /// A path from the top of what is sent, without `.`, `..` and doubled slashes.
-pub(crate) fn cleaned(path: &str) -> String {
+pub(crate) fn clean_path(path: &str) -> String {
     normalised(path).trim_start_matches('/').to_owned()
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn is_pattern(name: &str) -> bool {
 }
 
 /// What fits a path that the pattern fits, and everything below it.
-fn expression(pattern: &str) -> String {
+fn to_regex(pattern: &str) -> String {
     let mut text = "(?s)^".to_owned();
     let mut characters = pattern.chars().peekable();
     // As docker has it: `**.log` is whatever ends so, but where more stars follow.
@@ -95,7 +95,7 @@ fn expression(pattern: &str) -> String {
             }
             '*' => text.push_str("[^/]*"),
             '?' => text.push_str("[^/]"),
-            '[' => text.push_str(&class(&mut characters)),
+            '[' => text.push_str(&parse_char_class(&mut characters)),
             '\\' => text.extend(characters.next().map(|escaped| regex::escape(&escaped.to_string()))),
             other => text.push_str(&regex::escape(&other.to_string())),
         }
@@ -104,7 +104,7 @@ fn expression(pattern: &str) -> String {
 }
 
 /// The rest of `[a-z]`, in which nothing else has a meaning.
-fn class(characters: &mut Peekable<Chars<'_>>) -> String {
+fn parse_char_class(characters: &mut Peekable<Chars<'_>>) -> String {
     let inside: String = characters.take_while(|character| *character != ']').collect();
     format!("[{}]", inside.replace('[', "\\[").replace('&', "\\&").replace('~', "\\~"))
 }
@@ -129,21 +129,21 @@ mod tests {
             ("[^a]", ["b", "c/a"], ["a", "bb"]),
             ("a\\*(1)", ["a*(1)", "a*(1)/b"], ["ab(1)", "a*1"]),
         ] {
-            let patterns = Patterns::read(&[pattern]).unwrap();
-            fit.iter().for_each(|path| assert!(patterns.has(path), "{pattern} {path}"));
-            unfit.iter().for_each(|path| assert!(!patterns.has(path), "{pattern} {path}"));
+            let patterns = Patterns::parse(&[pattern]).unwrap();
+            fit.iter().for_each(|path| assert!(patterns.matches(path), "{pattern} {path}"));
+            unfit.iter().for_each(|path| assert!(!patterns.matches(path), "{pattern} {path}"));
         }
-        assert!(Patterns::read(&["[b-a]"]).is_err());
+        assert!(Patterns::parse(&["[b-a]"]).is_err());
     }
 
     #[test]
     fn the_last_pattern_that_fits_counts() {
-        let patterns = Patterns::read(&["docs", "", "!docs/api", "docs/api/old", "!*.md"]).unwrap();
-        let left_out = ["docs/x", "docs/api/x", "docs/api/old/x", "x.md"].map(|path| patterns.has(path));
+        let patterns = Patterns::parse(&["docs", "", "!docs/api", "docs/api/old", "!*.md"]).unwrap();
+        let left_out = ["docs/x", "docs/api/x", "docs/api/old/x", "x.md"].map(|path| patterns.matches(path));
         assert_eq!(left_out, [true, false, true, false]);
-        assert!(patterns.may_spare_below("docs") && patterns.may_spare_below("docs/api"));
-        let patterns = Patterns::read(&["docs", "!docs/api"]).unwrap();
-        assert!(!patterns.may_spare_below("src") && !patterns.may_spare_below("docs/other"));
-        assert!(patterns.may_have_below("docs") && !patterns.may_have_below("doc"));
+        assert!(patterns.may_have_exception_below("docs") && patterns.may_have_exception_below("docs/api"));
+        let patterns = Patterns::parse(&["docs", "!docs/api"]).unwrap();
+        assert!(!patterns.may_have_exception_below("src") && !patterns.may_have_exception_below("docs/other"));
+        assert!(patterns.may_match_below("docs") && !patterns.may_match_below("doc"));
     }
 }

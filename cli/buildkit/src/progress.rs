@@ -13,11 +13,11 @@ use serde_json::{Map, Value, json};
 use tonic::Status;
 
 /// The type of the error detail that holds the source location; its value is JSON.
-const SOURCE: &str = "github.com/moby/buildkit/errdefs.Source+json";
+const SOURCE_TYPE_URL: &str = "github.com/moby/buildkit/errdefs.Source+json";
 
 /// One progress update of a build.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct BuildNews {
+pub struct BuildProgress {
     /// Steps that have begun, gone on or ended.
     pub steps: Vec<BuildStep>,
     /// What steps count: what is sent, fetched or written.
@@ -29,6 +29,10 @@ pub struct BuildNews {
     /// The lines of the Dockerfile at which the build has failed.
     pub place: Option<String>,
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `BuildProgress`")]
+pub type BuildNews = BuildProgress;
 
 /// A step of a build.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -81,16 +85,16 @@ pub struct StepOutput {
     pub text: Vec<u8>,
 }
 
-impl BuildNews {
-    pub(crate) fn read(told: StatusResponse) -> Self {
+impl BuildProgress {
+    pub(crate) fn from_status(told: StatusResponse) -> Self {
         let count = |number: i64| u64::try_from(number).unwrap_or_default();
         let steps = told.vertexes.into_iter().map(|step| BuildStep {
             id: step.digest,
             name: step.name,
             inputs: step.inputs,
             is_cached: step.cached,
-            started: moment(step.started),
-            completed: moment(step.completed),
+            started: to_timestamp(step.started),
+            completed: to_timestamp(step.completed),
             error: step.error,
         });
         let counts = told.statuses.into_iter().map(|counted| StepCount {
@@ -98,13 +102,13 @@ impl BuildNews {
             name: counted.id,
             current: count(counted.current),
             total: count(counted.total),
-            at: moment(counted.timestamp),
-            started: moment(counted.started),
-            completed: moment(counted.completed),
+            at: to_timestamp(counted.timestamp),
+            started: to_timestamp(counted.started),
+            completed: to_timestamp(counted.completed),
         });
         let output = told.logs.into_iter().map(|said| StepOutput {
             step: said.vertex,
-            at: moment(said.timestamp),
+            at: to_timestamp(said.timestamp),
             stream: said.stream,
             text: said.msg,
         });
@@ -124,19 +128,19 @@ impl BuildNews {
     pub fn to_json(&self) -> Value {
         let time = |time: Option<Timestamp>| time.map(|time| time.to_string());
         let steps = self.steps.iter().map(|step| {
-            said(json!({
+            omit_empty(json!({
                 "digest": step.id, "inputs": step.inputs, "name": step.name, "started": time(step.started),
                 "completed": time(step.completed), "cached": step.is_cached, "error": step.error,
             }))
         });
         let counts = self.counts.iter().map(|count| {
-            said(json!({
+            omit_empty(json!({
                 "id": count.name, "vertex": count.step, "current": count.current, "total": count.total,
                 "timestamp": time(count.at), "started": time(count.started), "completed": time(count.completed),
             }))
         });
         let output = self.output.iter().map(|output| {
-            said(json!({
+            omit_empty(json!({
                 "vertex": output.step, "stream": output.stream, "data": STANDARD.encode(&output.text),
                 "timestamp": time(output.at),
             }))
@@ -144,7 +148,7 @@ impl BuildNews {
         let warnings = self.warnings.iter();
         let warnings =
             warnings.map(|(step, words)| json!({ "vertex": step, "level": 1, "short": STANDARD.encode(words) }));
-        said(json!({
+        omit_empty(json!({
             "vertexes": steps.collect::<Vec<_>>(), "statuses": counts.collect::<Vec<_>>(),
             "logs": output.collect::<Vec<_>>(), "warnings": warnings.collect::<Vec<_>>(),
         }))
@@ -152,7 +156,7 @@ impl BuildNews {
 }
 
 /// Removes empty fields from an object, like Go's `omitempty`.
-fn said(mut object: Value) -> Value {
+fn omit_empty(mut object: Value) -> Value {
     if let Value::Object(fields) = &mut object {
         fields.retain(|_, value| {
             !matches!(value, Value::Null | Value::Bool(false)) && *value != "" && *value != json!([])
@@ -162,7 +166,7 @@ fn said(mut object: Value) -> Value {
 }
 
 /// Decodes BuildKit's exporter response, in which some values are base64 JSON, to the form that Docker's clients write.
-pub(crate) fn details(answer: HashMap<String, String>) -> Map<String, Value> {
+pub(crate) fn decode_exporter_response(answer: HashMap<String, String>) -> Map<String, Value> {
     let read = |text: &str| {
         let value: Value = serde_json::from_slice(&STANDARD.decode(text).ok()?).ok()?;
         (value.is_object() || value.is_array()).then_some(value)
@@ -170,7 +174,7 @@ pub(crate) fn details(answer: HashMap<String, String>) -> Map<String, Value> {
     answer.into_iter().map(|(key, text)| (key, read(&text).unwrap_or(Value::String(text)))).collect()
 }
 
-fn moment(time: Option<google::protobuf::Timestamp>) -> Option<Timestamp> {
+fn to_timestamp(time: Option<google::protobuf::Timestamp>) -> Option<Timestamp> {
     time.and_then(|time| Timestamp::new(time.seconds, time.nanos).ok())
 }
 
@@ -201,15 +205,15 @@ struct Position {
 }
 
 /// The lines of the Dockerfile that a failure is about, if it says so.
-pub(crate) fn place(failure: &Status) -> Option<String> {
+pub(crate) fn error_source_excerpt(failure: &Status) -> Option<String> {
     let details = google::rpc::Status::decode(failure.details()).ok()?.details;
     // The last one is the innermost.
-    let mut sources = details.iter().rev().filter(|detail| detail.type_url == SOURCE);
-    sources.find_map(|detail| shown(&serde_json::from_slice(&detail.value).ok()?))
+    let mut sources = details.iter().rev().filter(|detail| detail.type_url == SOURCE_TYPE_URL);
+    sources.find_map(|detail| format_excerpt(&serde_json::from_slice(&detail.value).ok()?))
 }
 
 /// The lines with some around them, as docker shows them.
-fn shown(source: &Source) -> Option<String> {
+fn format_excerpt(source: &Source) -> Option<String> {
     const AROUND: usize = 2;
     let text = STANDARD.decode(&source.info.data).ok()?;
     let text = String::from_utf8_lossy(&text);
@@ -238,7 +242,7 @@ mod tests {
             BuildStep { id: "sha256:a".to_owned(), started: Some(Timestamp::UNIX_EPOCH), ..BuildStep::default() };
         let output =
             StepOutput { step: "sha256:a".to_owned(), stream: 1, text: b"hi".to_vec(), ..StepOutput::default() };
-        let news = BuildNews { steps: vec![step], output: vec![output], ..BuildNews::default() };
+        let news = BuildProgress { steps: vec![step], output: vec![output], ..BuildProgress::default() };
         let expected = serde_json::json!({
             "vertexes": [{"digest": "sha256:a", "started": "1970-01-01T00:00:00Z"}],
             "logs": [{"vertex": "sha256:a", "stream": 1, "data": "aGk="}],
@@ -248,7 +252,7 @@ mod tests {
         let descriptor = ("containerimage.descriptor".to_owned(), STANDARD.encode(r#"{"size":1}"#));
         let expected =
             serde_json::json!({"containerimage.digest": "sha256:b", "containerimage.descriptor": {"size": 1}});
-        assert_eq!(Value::Object(details(HashMap::from([digest, descriptor]))), expected);
+        assert_eq!(Value::Object(decode_exporter_response(HashMap::from([digest, descriptor]))), expected);
     }
 
     #[test]
@@ -258,7 +262,8 @@ mod tests {
             "info": {"filename": "Dockerfile", "data": data, "language": "Dockerfile"},
             "ranges": [{"start": {"line": 4, "character": 1}, "end": {"line": 4}}],
         });
-        let detail = google::protobuf::Any { type_url: SOURCE.to_owned(), value: source.to_string().into_bytes() };
+        let detail =
+            google::protobuf::Any { type_url: SOURCE_TYPE_URL.to_owned(), value: source.to_string().into_bytes() };
         let other = google::protobuf::Any { type_url: "x".to_owned(), value: Vec::new() };
         let details = google::rpc::Status { details: vec![other, detail], ..Default::default() };
         let status = Status::with_details(Code::Unknown, "exit code: 1", details.encode_to_vec().into());
@@ -266,7 +271,7 @@ mod tests {
         let shown = format!(
             "Dockerfile:4\n{rule}\n   2 |     \n   3 |     RUN b\n   4 | >>> RUN c\n   5 |     \n   6 |     \n{rule}\n"
         );
-        assert_eq!(place(&status), Some(shown));
-        assert_eq!(place(&Status::unknown("no")), None);
+        assert_eq!(error_source_excerpt(&status), Some(shown));
+        assert_eq!(error_source_excerpt(&Status::unknown("no")), None);
     }
 }

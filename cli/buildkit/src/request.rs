@@ -40,11 +40,17 @@ impl BuildImage {
     ///
     /// # Errors
     /// A file of credentials cannot be read or understood.
-    pub fn logins_kept_elsewhere(&self, credentials: &CredentialFiles) -> Result<Option<String>> {
+    pub fn credentials_from_helpers(&self, credentials: &CredentialFiles) -> Result<Option<String>> {
         let images = self.base_images();
         let caches = self.values("cache-from").chain(self.values("cache-to"));
         let images = images.iter().map(String::as_str).chain(caches).filter_map(|name| name.parse::<Reference>().ok());
-        Ok(credentials.written_out(&images.map(|image| image.domain().to_owned()).collect())?)
+        Ok(credentials.to_auth_json(&images.map(|image| image.domain().to_owned()).collect())?)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `credentials_from_helpers`")]
+    pub fn logins_kept_elsewhere(&self, credentials: &CredentialFiles) -> Result<Option<String>> {
+        self.credentials_from_helpers(credentials)
     }
 
     /// The values given for a flag.
@@ -63,6 +69,6 @@ impl BuildImage {
         // A pipe can be read once, which is for buildah to do.
         let text = places.iter().filter(|path| path.is_file()).find_map(|path| fs::read_to_string(path).ok());
         let arguments: Vec<&str> = self.values("build-arg").collect();
-        text.map(|text| bases::named_in(&text, &arguments)).unwrap_or_default()
+        text.map(|text| bases::parse_base_images(&text, &arguments)).unwrap_or_default()
     }
 }

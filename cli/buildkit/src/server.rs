@@ -11,10 +11,10 @@ use super::{HEADER_BYTES_MAX, WINDOW};
 use skep_base::error::{Error, Result, chain_of};
 use skep_common::ErrorKind;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A build may be silent for hours, so TCP keepalive detects a dead host.
-const SILENCE: Duration = Duration::from_secs(15);
-const QUESTIONS: u32 = 4;
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+const KEEPALIVE_PROBES: u32 = 4;
 
 /// Where BuildKit listens.
 #[derive(Debug, Clone, Default)]
@@ -30,9 +30,10 @@ pub struct BuildKit {
 
 impl BuildKit {
     pub(crate) async fn connect(&self) -> Result<Channel> {
-        let endpoint = self.endpoint()?.connect_timeout(PATIENCE).initial_connection_window_size(WINDOW);
-        let endpoint = endpoint.tcp_keepalive(Some(SILENCE)).tcp_keepalive_interval(Some(SILENCE));
-        let endpoint = endpoint.tcp_keepalive_retries(Some(QUESTIONS));
+        let endpoint = self.endpoint()?.connect_timeout(CONNECT_TIMEOUT).initial_connection_window_size(WINDOW);
+        let endpoint =
+            endpoint.tcp_keepalive(Some(KEEPALIVE_INTERVAL)).tcp_keepalive_interval(Some(KEEPALIVE_INTERVAL));
+        let endpoint = endpoint.tcp_keepalive_retries(Some(KEEPALIVE_PROBES));
         endpoint.http2_max_header_list_size(HEADER_BYTES_MAX).connect().await.map_err(|error| {
             let message = format!("cannot reach BuildKit at {}: {}", self.address, chain_of(&error));
             Error::new(ErrorKind::Unavailable, message)
@@ -61,9 +62,9 @@ impl BuildKit {
 
     fn tls(&self, directory: &Path) -> Result<ClientTlsConfig> {
         let missing = || Error::bad_argument(format!("{} has neither ca.pem nor ca.crt", directory.display()));
-        let authority = read(directory, ["ca.pem", "ca.crt"])?.ok_or_else(missing)?;
+        let authority = read_first_existing(directory, ["ca.pem", "ca.crt"])?.ok_or_else(missing)?;
         let mut tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(authority));
-        let own = [["cert.pem", "tls.crt"], ["key.pem", "tls.key"]].map(|names| read(directory, names));
+        let own = [["cert.pem", "tls.crt"], ["key.pem", "tls.key"]].map(|names| read_first_existing(directory, names));
         let [certificate, key] = own;
         if let (Some(certificate), Some(key)) = (certificate?, key?) {
             tls = tls.identity(Identity::from_pem(certificate, key));
@@ -76,7 +77,7 @@ impl BuildKit {
 }
 
 /// The first of the files that is there.
-fn read(directory: &Path, names: [&str; 2]) -> Result<Option<Vec<u8>>> {
+fn read_first_existing(directory: &Path, names: [&str; 2]) -> Result<Option<Vec<u8>>> {
     for path in names.map(|name| directory.join(name)) {
         match fs::read(&path) {
             Ok(content) => return Ok(Some(content)),

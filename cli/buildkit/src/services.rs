@@ -25,8 +25,8 @@ use futures::stream::{self, BoxStream};
 use skep_image::CredentialFiles;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::parts::{in_parts, refusal, sending};
-use skep_base::blocking::aside;
+use super::parts::{read_in_chunks, response_stream, to_grpc_status};
+use skep_base::blocking::run_blocking;
 use skep_base::error::Error;
 
 /// Where docker.io answers, and by which name BuildKit asks for its credentials.
@@ -52,14 +52,15 @@ impl fmt::Debug for BuildSecret {
 
 /// The user's credentials. BuildKit gets its tokens with them by itself.
 #[derive(Debug)]
-pub(crate) struct Accounts(pub CredentialFiles);
+pub(crate) struct AuthService(pub CredentialFiles);
 
 #[tonic::async_trait]
-impl Auth for Accounts {
+impl Auth for AuthService {
     async fn credentials(&self, request: Request<CredentialsRequest>) -> Result<Response<CredentialsResponse>, Status> {
         let (files, host) = (self.0.clone(), request.into_inner().host);
         let registry = if host == DOCKER_HUB { "docker.io".to_owned() } else { host };
-        let found = aside(move || Ok(files.find(&registry, "")?)).await.map_err(|error| refusal(&error))?;
+        let found =
+            run_blocking(move || Ok(files.find(&registry, "")?)).await.map_err(|error| to_grpc_status(&error))?;
         if let Some(trouble) = found.trouble {
             tracing::warn!(trouble, "cannot get registry credentials for BuildKit");
         }
@@ -71,42 +72,42 @@ impl Auth for Accounts {
     }
 
     async fn fetch_token(&self, _: Request<FetchTokenRequest>) -> Result<Response<FetchTokenResponse>, Status> {
-        Err(without_tokens())
+        Err(tokens_unsupported())
     }
 
     async fn get_token_authority(
         &self,
         _: Request<GetTokenAuthorityRequest>,
     ) -> Result<Response<GetTokenAuthorityResponse>, Status> {
-        Err(without_tokens())
+        Err(tokens_unsupported())
     }
 
     async fn verify_token_authority(
         &self,
         _: Request<VerifyTokenAuthorityRequest>,
     ) -> Result<Response<VerifyTokenAuthorityResponse>, Status> {
-        Err(without_tokens())
+        Err(tokens_unsupported())
     }
 }
 
 /// On this error, BuildKit falls back to requesting the credentials.
-fn without_tokens() -> Status {
+fn tokens_unsupported() -> Status {
     Status::unimplemented("fetching tokens is not supported")
 }
 
 /// Secrets by their names.
 #[derive(Debug)]
-pub(crate) struct Known(pub BTreeMap<String, BuildSecret>);
+pub(crate) struct SecretService(pub BTreeMap<String, BuildSecret>);
 
 #[tonic::async_trait]
-impl Secrets for Known {
+impl Secrets for SecretService {
     async fn get_secret(&self, request: Request<GetSecretRequest>) -> Result<Response<GetSecretResponse>, Status> {
         let id = request.into_inner().id;
         let data = match self.0.get(&id).cloned() {
             Some(BuildSecret::Value(value)) => value,
             Some(BuildSecret::File(path)) => {
-                let read = aside(move || fs::read(&path).map_err(Error::file("read", &path))).await;
-                read.map_err(|error| refusal(&error))?
+                let read = run_blocking(move || fs::read(&path).map_err(Error::file("read", &path))).await;
+                read.map_err(|error| to_grpc_status(&error))?
             }
             None => return Err(Status::not_found(format!("the build was given no secret {id:?}"))),
         };
@@ -115,29 +116,31 @@ impl Secrets for Known {
 }
 
 /// Serves standard input to the first request for it.
-pub(crate) struct Input(pub Mutex<Option<Box<dyn Read + Send>>>);
+pub(crate) struct UploadService(pub Mutex<Option<Box<dyn Read + Send>>>);
 
 #[tonic::async_trait]
-impl Upload for Input {
+impl Upload for UploadService {
     type PullStream = BoxStream<'static, Result<BytesMessage, Status>>;
 
     async fn pull(&self, _: Request<Streaming<BytesMessage>>) -> Result<Response<Self::PullStream>, Status> {
         let input = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
         let input =
             input.ok_or_else(|| Status::not_found("no build context on standard input, or it was already sent"))?;
-        Ok(Response::new(sending(|sender| async move {
+        Ok(Response::new(response_stream(|sender| async move {
             let give = move |data| sender.blocking_send(BytesMessage { data }).is_ok();
-            aside(move || in_parts(input, give).map_err(Error::Pipe)).await.map_err(|error| refusal(&error))
+            run_blocking(move || read_in_chunks(input, give).map_err(Error::Pipe))
+                .await
+                .map_err(|error| to_grpc_status(&error))
         })))
     }
 }
 
 /// Answers health checks. BuildKit sends one every few seconds and cancels the build if there is no response.
 #[derive(Debug)]
-pub(crate) struct Here;
+pub(crate) struct HealthService;
 
 #[tonic::async_trait]
-impl Health for Here {
+impl Health for HealthService {
     type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
 
     async fn check(&self, _: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
@@ -165,7 +168,7 @@ mod tests {
         let text =
             r#"{"auths": {"https://index.docker.io/v1/": {"auth": "YTpi"}, "r.example": {"identitytoken": "t"}}}"#;
         fs::write(&path, text).unwrap();
-        let accounts = Accounts(CredentialFiles::new(vec![path]));
+        let accounts = AuthService(CredentialFiles::new(vec![path]));
         for (host, username, secret) in [(DOCKER_HUB, "a", "b"), ("r.example", "", "t"), ("other.example", "", "")] {
             let request = Request::new(CredentialsRequest { host: host.to_owned() });
             let answer = accounts.credentials(request).await.unwrap().into_inner();
@@ -177,7 +180,7 @@ mod tests {
     async fn a_secret_is_told_when_it_is_asked_for_and_shown_by_nothing() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("secret");
-        let known = Known(BTreeMap::from([
+        let known = SecretService(BTreeMap::from([
             ("value".to_owned(), BuildSecret::Value(b"quiet".to_vec())),
             ("file".to_owned(), BuildSecret::File(path.clone())),
         ]));

@@ -26,10 +26,10 @@ use tonic::{Extensions, Request, Status};
 
 use super::agents::Agents;
 use super::directory::Directory;
-use super::export::{Export, Exports};
+use super::export::{Export, ExportService};
 use super::files::Files;
-use super::parts::bytes_of;
-use super::services::{Accounts, BuildSecret, Here, Input, Known};
+use super::parts::stream_reader;
+use super::services::{AuthService, BuildSecret, HealthService, SecretService, UploadService};
 use super::{HEADER_BYTES_MAX, MESSAGE_BYTES_MAX, WINDOW};
 
 /// Bytes on their way between a service and the call.
@@ -68,23 +68,23 @@ impl Session {
     /// # Errors
     /// Always in the end: BuildKit is gone.
     pub(crate) async fn serve(self, control: ControlClient<Channel>) -> Result<Infallible, Status> {
-        let introduction = self.introduction()?;
+        let introduction = self.session_metadata()?;
         let services = Server::builder()
             .initial_connection_window_size(WINDOW)
             .http2_max_header_list_size(HEADER_BYTES_MAX)
-            .add_service(HealthServer::new(Here))
-            .add_service(AuthServer::new(Accounts(self.credentials)))
-            .add_service(SecretsServer::new(Known(self.secrets)))
+            .add_service(HealthServer::new(HealthService))
+            .add_service(AuthServer::new(AuthService(self.credentials)))
+            .add_service(SecretsServer::new(SecretService(self.secrets)))
             .add_service(SshServer::new(Agents(self.agents)))
-            .add_service(UploadServer::new(Input(Mutex::new(self.input))))
+            .add_service(UploadServer::new(UploadService(Mutex::new(self.input))))
             .add_service(FileSyncServer::new(Files(self.directories)))
-            .add_service(FileSendServer::new(Exports(self.export)).max_decoding_message_size(MESSAGE_BYTES_MAX));
+            .add_service(FileSendServer::new(ExportService(self.export)).max_decoding_message_size(MESSAGE_BYTES_MAX));
         let serve =
             |far| services.serve_with_incoming(stream::iter([Ok::<_, io::Error>(far)]).chain(stream::pending()));
-        be_called(control, introduction, serve).await
+        open_session(control, introduction, serve).await
     }
 
-    fn introduction(&self) -> Result<MetadataMap, Status> {
+    fn session_metadata(&self) -> Result<MetadataMap, Status> {
         let value = |text: &str| {
             let value = text.parse::<MetadataValue<Ascii>>();
             value.map_err(|_| Status::internal("invalid session metadata"))
@@ -104,15 +104,15 @@ impl Session {
 ///
 /// # Errors
 /// Always fails eventually: BuildKit disconnected, or `serve` ended.
-pub(crate) async fn be_called<S: Future>(
+pub(crate) async fn open_session<S: Future>(
     mut control: ControlClient<Channel>,
     introduction: MetadataMap,
     serve: impl FnOnce(DuplexStream) -> S,
 ) -> Result<Infallible, Status> {
     let (near, far) = duplex(BUFFER);
     let (said, mut heard) = split(near);
-    let request = Request::from_parts(introduction, Extensions::default(), messages_of(said));
-    let mut calls = bytes_of(control.session(request).await?.into_inner(), |part| part.data);
+    let request = Request::from_parts(introduction, Extensions::default(), to_message_stream(said));
+    let mut calls = stream_reader(control.session(request).await?.into_inner(), |part| part.data);
     // Cancel safe: once either side has ended, the other is useless.
     tokio::select! {
         _ = serve(far) => {}
@@ -122,7 +122,7 @@ pub(crate) async fn be_called<S: Future>(
 }
 
 /// What is read, as it goes over a call.
-pub(crate) fn messages_of(
+pub(crate) fn to_message_stream(
     source: impl AsyncRead + Send + 'static,
 ) -> impl Stream<Item = BytesMessage> + Send + 'static {
     let parts = ReaderStream::with_capacity(source, BUFFER).filter_map(|part| ready(part.ok()));

@@ -13,20 +13,20 @@ use skep_image::{ImageId, Reference};
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-use super::attributes::names;
+use super::attributes::exported_names;
 
 /// A result that docker's BuildKit leaves with its daemon.
-const IMAGE_HERE: &str = "moby";
+const MOBY_EXPORTER: &str = "moby";
 /// The exporter used instead. Docker's archive format cannot hold several platforms or build provenance.
-const ARCHIVE: &str = "oci";
+const OCI_EXPORTER: &str = "oci";
 /// The fields of `SolveRequest` that say what becomes of the results.
-const RESULTS: [u32; 3] = [3, 4, 13];
+const EXPORTER_FIELDS: [u32; 3] = [3, 4, 13];
 /// What clients take for an image's id, the former first.
 const CONFIG_DIGEST: &str = "containerimage.config.digest";
 const DIGEST: &str = "containerimage.digest";
 
 /// What a client wants to have built.
-pub(crate) struct Question {
+pub(crate) struct RewrittenSolve {
     /// The message for BuildKit.
     pub message: Vec<u8>,
     /// The id of the session that serves the build's inputs.
@@ -35,13 +35,13 @@ pub(crate) struct Question {
     pub images: Vec<(usize, Vec<Reference>)>,
 }
 
-impl Question {
+impl RewrittenSolve {
     /// Decodes a client's request and replaces exports to the daemon by archive exports. If an image is to be pushed,
     /// the client asks the daemon for that afterwards.
     ///
     /// # Errors
     /// The message cannot be decoded.
-    pub(crate) fn read(message: Vec<u8>) -> Result<Self, DecodeError> {
+    pub(crate) fn rewrite(message: Vec<u8>) -> Result<Self, DecodeError> {
         let asked = SolveRequest::decode(message.as_slice())?;
         let mut results = asked.exporters;
         if results.is_empty() && !asked.exporter_deprecated.is_empty() {
@@ -49,21 +49,21 @@ impl Question {
         }
         let mut images = Vec::new();
         for (number, result) in results.iter_mut().enumerate() {
-            if result.r#type != IMAGE_HERE {
+            if result.r#type != MOBY_EXPORTER {
                 continue;
             }
-            images.push((number, names(&result.attrs)));
-            result.r#type = ARCHIVE.to_owned();
+            images.push((number, exported_names(&result.attrs)));
+            result.r#type = OCI_EXPORTER.to_owned();
         }
         let message = match images.is_empty() {
             true => message,
-            false => with_results(&message, results)?,
+            false => replace_exporters(&message, results)?,
         };
         Ok(Self { message, session: asked.session, images })
     }
 }
 
-fn with_results(message: &[u8], results: Vec<Exporter>) -> Result<Vec<u8>, DecodeError> {
+fn replace_exporters(message: &[u8], results: Vec<Exporter>) -> Result<Vec<u8>, DecodeError> {
     // Releases before 0.13 know one result.
     let only = results.first().cloned().unwrap_or_default();
     let said = SolveRequest {
@@ -72,13 +72,13 @@ fn with_results(message: &[u8], results: Vec<Exporter>) -> Result<Vec<u8>, Decod
         exporters: results,
         ..SolveRequest::default()
     };
-    let mut message = without(message, &RESULTS)?;
+    let mut message = strip_fields(message, &EXPORTER_FIELDS)?;
     message.extend(said.encode_to_vec());
     Ok(message)
 }
 
 /// A message but for some of its fields.
-fn without(mut message: &[u8], fields: &[u32]) -> Result<Vec<u8>, DecodeError> {
+fn strip_fields(mut message: &[u8], fields: &[u32]) -> Result<Vec<u8>, DecodeError> {
     let mut kept = Vec::with_capacity(message.len());
     while !message.is_empty() {
         let mut after = message;
@@ -92,18 +92,18 @@ fn without(mut message: &[u8], fields: &[u32]) -> Result<Vec<u8>, DecodeError> {
     Ok(kept)
 }
 
-/// Bytes to append to BuildKit's response to a [`Question`]. They override the image's digests with the local id, which
+/// Bytes to append to BuildKit's response to a [`RewrittenSolve`]. They override the image's digests with the local id, which
 /// is the digest of its configuration.
-pub(crate) fn named(image: ImageId) -> Vec<u8> {
+pub(crate) fn encode_image_id(image: ImageId) -> Vec<u8> {
     let exporter_response = HashMap::from([CONFIG_DIGEST, DIGEST].map(|key| (key.to_owned(), image.to_string())));
     SolveResponse { exporter_response }.encode_to_vec()
 }
 
 /// A gRPC codec that passes messages through undecoded.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct AsIs;
+pub(crate) struct RawCodec;
 
-impl Codec for AsIs {
+impl Codec for RawCodec {
     type Encode = Vec<u8>;
     type Decode = Vec<u8>;
     type Encoder = Self;
@@ -118,7 +118,7 @@ impl Codec for AsIs {
     }
 }
 
-impl Encoder for AsIs {
+impl Encoder for RawCodec {
     type Item = Vec<u8>;
     type Error = Status;
 
@@ -128,7 +128,7 @@ impl Encoder for AsIs {
     }
 }
 
-impl Decoder for AsIs {
+impl Decoder for RawCodec {
     type Item = Vec<u8>;
     type Error = Status;
 
@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn images_for_the_daemon_come_as_archives() {
         let here = result("moby", &[("name", "app,r.example/app:1")]);
-        let question = Question::read(asked(&[result("local", &[]), here.clone()])).unwrap();
+        let question = RewrittenSolve::rewrite(asked(&[result("local", &[]), here.clone()])).unwrap();
         let names = ["app", "r.example/app:1"].map(|name| name.parse().unwrap());
         assert_eq!((question.session.as_str(), question.images), ("s", vec![(1, names.to_vec())]));
         let told = SolveRequest::decode(question.message.as_slice()).unwrap();
@@ -182,7 +182,7 @@ mod tests {
             exporter_attrs_deprecated: here.attrs,
             ..SolveRequest::default()
         };
-        let question = Question::read(old.encode_to_vec()).unwrap();
+        let question = RewrittenSolve::rewrite(old.encode_to_vec()).unwrap();
         assert_eq!(question.images, [(0, names.to_vec())]);
         assert_eq!(SolveRequest::decode(question.message.as_slice()).unwrap().exporter_deprecated, "oci");
     }
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn what_the_client_pushes_itself_only_comes_here() {
         let pushed = result("moby", &[("name", "r.example/app"), ("push", "true")]);
-        let question = Question::read(asked(&[pushed, result("local", &[])])).unwrap();
+        let question = RewrittenSolve::rewrite(asked(&[pushed, result("local", &[])])).unwrap();
         let told = SolveRequest::decode(question.message.as_slice()).unwrap();
         let kinds: Vec<&str> = told.exporters.iter().map(|result| result.r#type.as_str()).collect();
         assert_eq!((kinds, told.exporter_deprecated.as_str()), (vec!["oci", "local"], "oci"));
@@ -199,7 +199,7 @@ mod tests {
     #[test]
     fn what_every_buildkit_knows_is_asked_as_it_was() {
         let message = asked(&[result("local", &[])]);
-        let question = Question::read(message.clone()).unwrap();
+        let question = RewrittenSolve::rewrite(message.clone()).unwrap();
         assert_eq!((question.message, question.images.len()), (message, 0));
     }
 
@@ -208,7 +208,7 @@ mod tests {
         let image: ImageId = format!("sha256:{}", "a".repeat(64)).parse().unwrap();
         let said = HashMap::from([(DIGEST.to_owned(), "of its manifest".to_owned())]);
         let said = SolveResponse { exporter_response: said }.encode_to_vec();
-        let answer = [said, named(image)].concat();
+        let answer = [said, encode_image_id(image)].concat();
         let answer = SolveResponse::decode(answer.as_slice()).unwrap().exporter_response;
         assert_eq!([&answer[DIGEST], &answer[CONFIG_DIGEST]], [&image.to_string(); 2]);
     }

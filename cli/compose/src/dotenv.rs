@@ -4,17 +4,17 @@ use std::sync::Arc;
 
 use crate::interpolate::Interpolation;
 use crate::location::{Error, Place, Result, Warning};
-use crate::node::Extent;
+use crate::node::TreeSize;
 use crate::{Environment, text};
 
-const NO_STATEMENT: &str = "the line is not in NAME=VALUE format";
+const INVALID_LINE: &str = "the line is not in NAME=VALUE format";
 
 /// Adds the variables of a file to `found`, which holds those of earlier files. Values may refer to `environment`, or else to `found`.
 /// A name alone has the value that it has in `environment`.
 ///
 /// # Errors
 /// A line is not a variable.
-pub(crate) fn read(
+pub(crate) fn parse_env_file(
     file: &str,
     text: &str,
     environment: &Environment,
@@ -24,12 +24,12 @@ pub(crate) fn read(
     let mut known = found.clone();
     known.extend(environment.clone());
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let (mut place, mut size) = (Place { file: Arc::from(file), line: 1 }, Extent::default());
+    let (mut place, mut size) = (Place { file: Arc::from(file), line: 1 }, TreeSize::default());
     let (mut rest, mut previous) = (text, text);
-    while let Some(statement) = next(&mut rest) {
+    while let Some(statement) = next_statement(&mut rest) {
         place.line += previous[..previous.len() - statement.len()].matches('\n').count();
         previous = statement;
-        let mut interpolation = Interpolation::discreet(&known);
+        let mut interpolation = Interpolation::redacting(&known);
         let (name, value) =
             read_statement(statement, &mut rest, &mut interpolation).map_err(|words| Error::at(&place, words))?;
         // What looks like a variable may be the rest of a password, so it is not quoted.
@@ -41,8 +41,8 @@ pub(crate) fn read(
             warnings.push(Warning { place: Some(place.clone()), message });
         }
         if let Some(value) = value.or_else(|| environment.get(&name).cloned()) {
-            text::check(&value).map_err(|words| Error::at(&place, words))?;
-            size.charge(Extent { values: 1, bytes: value.len(), depth: 0 }, &place)?;
+            text::check_decoded(&value).map_err(|words| Error::at(&place, words))?;
+            size.charge(TreeSize { values: 1, bytes: value.len(), depth: 0 }, &place)?;
             if !environment.contains_key(&name) {
                 known.insert(name.clone(), value.clone());
             }
@@ -56,7 +56,7 @@ pub(crate) fn read(
 ///
 /// # Errors
 /// A line is not a variable definition.
-pub(crate) fn read_raw(file: &str, text: &str, environment: &Environment) -> Result<Environment> {
+pub(crate) fn parse_raw_env_file(file: &str, text: &str, environment: &Environment) -> Result<Environment> {
     let mut found = Environment::new();
     for (index, line) in text.strip_prefix('\u{feff}').unwrap_or(text).lines().map(str::trim_start).enumerate() {
         if line.is_empty() || line.starts_with('#') {
@@ -64,9 +64,9 @@ pub(crate) fn read_raw(file: &str, text: &str, environment: &Environment) -> Res
         }
         let (name, value) = line.split_once('=').map_or((line, None), |(name, value)| (name, Some(value.to_owned())));
         let place = Place { file: Arc::from(file), line: index + 1 };
-        text::check(line).map_err(|words| Error::at(&place, words))?;
+        text::check_decoded(line).map_err(|words| Error::at(&place, words))?;
         if name.is_empty() || name.contains(char::is_whitespace) {
-            return Err(Error::at(&place, NO_STATEMENT));
+            return Err(Error::at(&place, INVALID_LINE));
         }
         if let Some(value) = value.or_else(|| environment.get(name).cloned()) {
             found.insert(name.to_owned(), value);
@@ -76,7 +76,7 @@ pub(crate) fn read_raw(file: &str, text: &str, environment: &Environment) -> Res
 }
 
 /// Skips whitespace and comments, and returns the input from the next statement on.
-fn next<'a>(rest: &mut &'a str) -> Option<&'a str> {
+fn next_statement<'a>(rest: &mut &'a str) -> Option<&'a str> {
     loop {
         *rest = rest.trim_start();
         match rest.strip_prefix('#') {
@@ -96,10 +96,10 @@ fn read_statement<'a>(
     let end = line.find(['=', ':']).unwrap_or(line.len());
     let name = line[..end].trim();
     let name = name.strip_prefix("export ").map_or(name, str::trim_start);
-    text::check(name)?;
+    text::check_decoded(name)?;
     let is_name = |character: char| character.is_alphanumeric() || "_.-[]".contains(character);
     if name.is_empty() || !name.chars().all(is_name) {
-        return Err(NO_STATEMENT.to_owned());
+        return Err(INVALID_LINE.to_owned());
     }
     if end == line.len() {
         *rest = after;
@@ -108,19 +108,19 @@ fn read_statement<'a>(
     let value = statement[end + 1..].trim_start_matches([' ', '\t']);
     let (value, after) = match value.chars().next() {
         Some(quote @ ('"' | '\'')) => {
-            let (inner, after) = quoted(&value[1..], quote)
+            let (inner, after) = split_quoted(&value[1..], quote)
                 .ok_or_else(|| format!("the value of {name} has a quote that is not closed"))?;
             if after.starts_with(|next: char| !next.is_whitespace() && next != '#') {
                 return Err(format!(
                     "the value of {name} goes on after its closing quote: write \\{quote} for a quote within it"
                 ));
             }
-            (if quote == '"' { interpolation.text(&unescaped(&inner))? } else { inner }, after)
+            (if quote == '"' { interpolation.interpolate(&unescape(&inner))? } else { inner }, after)
         }
         _ => {
             let (value, after) = value.split_once('\n').unwrap_or((value, ""));
             let value = value.split(" #").next().unwrap_or_default().trim_end();
-            (interpolation.text(value)?, after)
+            (interpolation.interpolate(value)?, after)
         }
     };
     *rest = after;
@@ -128,7 +128,7 @@ fn read_statement<'a>(
 }
 
 /// What is between quotes, which may be written within them after a `\`, and what comes after.
-fn quoted(text: &str, quote: char) -> Option<(String, &str)> {
+fn split_quoted(text: &str, quote: char) -> Option<(String, &str)> {
     let (mut inner, mut is_escaped) = (String::new(), false);
     for (index, character) in text.char_indices() {
         match character {
@@ -146,7 +146,7 @@ fn quoted(text: &str, quote: char) -> Option<(String, &str)> {
     None
 }
 
-fn unescaped(text: &str) -> String {
+fn unescape(text: &str) -> String {
     let mut out = String::new();
     let mut characters = text.chars();
     while let Some(character) = characters.next() {
@@ -174,7 +174,7 @@ mod tests {
 
     fn read(file: &str, text: &str, environment: &Environment) -> Result<Environment> {
         let mut found = Environment::new();
-        super::read(file, text, environment, &mut found, &mut Vec::new()).map(|()| found)
+        super::parse_env_file(file, text, environment, &mut found, &mut Vec::new()).map(|()| found)
     }
 
     #[test]
@@ -197,10 +197,10 @@ mod tests {
         let error = read("app.env", "A=1\n\nthis is none\n", &environment).unwrap_err().to_string();
         assert!(error.starts_with("app.env:3: "), "{error}");
         assert!(read("app.env", "A='", &environment).is_err());
-        let raw = read_raw("app.env", "  A='$B' # c\n#no\nHOME\nNONE\n", &environment).unwrap();
+        let raw = parse_raw_env_file("app.env", "  A='$B' # c\n#no\nHOME\nNONE\n", &environment).unwrap();
         let expected = [("A", "'$B' # c"), ("HOME", "/root")].map(|(name, value)| (name.to_owned(), value.to_owned()));
         assert_eq!(raw, Environment::from(expected));
-        let error = read_raw("app.env", "A=1\nthis is none\n", &environment).unwrap_err().to_string();
+        let error = parse_raw_env_file("app.env", "A=1\nthis is none\n", &environment).unwrap_err().to_string();
         assert!(error.starts_with("app.env:2: "), "{error}");
     }
 
@@ -211,7 +211,7 @@ mod tests {
             let error = read("app.env", text, &environment).unwrap_err().to_string();
             assert!(error.starts_with("app.env:1: ") && !error.contains("hunter2"), "{error}");
         }
-        let error = read_raw("app.env", "A =hunter2", &environment).unwrap_err().to_string();
+        let error = parse_raw_env_file("app.env", "A =hunter2", &environment).unwrap_err().to_string();
         assert!(!error.contains("hunter2"), "{error}");
     }
 }

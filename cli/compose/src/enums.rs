@@ -29,7 +29,7 @@ pub(crate) fn check(project: &Node) -> Result<()> {
     for service in project.get("services").and_then(Node::as_map).iter().flat_map(|services| &services.0) {
         for (path, words) in ENUMS {
             check_at(&service.value, path, words)
-                .map_err(|error| error.below(path).below(&service.key).below("services"))?;
+                .map_err(|error| error.under_key(path).under_key(&service.key).under_key("services"))?;
         }
     }
     Ok(())

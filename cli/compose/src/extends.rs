@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::load::Loader;
 use crate::location::{Error, Result};
 use crate::node::Node;
-use crate::paths::Base;
+use crate::paths::PathBase;
 use crate::{Environment, merge};
 
 /// The services of each file that was needed, by name. A resolved service replaces its definition.
@@ -24,7 +24,7 @@ impl Loader<'_> {
         document: &mut Node,
         included: &Node,
         path: &Path,
-        base: &Base,
+        base: &PathBase,
         environment: &Environment,
     ) -> Result<()> {
         let extends = |service: &Node| service.get("extends").is_some();
@@ -46,7 +46,7 @@ impl Loader<'_> {
         &mut self,
         files: &mut Files,
         start: (PathBuf, String),
-        base: &Base,
+        base: &PathBase,
         environment: &Environment,
     ) -> Result<Node> {
         let (mut here, mut base) = (start, self.base(&base.directory));
@@ -68,8 +68,9 @@ impl Loader<'_> {
                 base = self.base(file.parent().unwrap_or(&base.directory));
             }
             if !files.contains_key(&file) {
-                let mut documents = self.documents(&file, &base, environment)?.into_iter();
-                let whole = documents.try_fold(Node::default(), |whole, document| merge::over(whole, document, &[]))?;
+                let mut documents = self.load_documents(&file, &base, environment)?.into_iter();
+                let whole =
+                    documents.try_fold(Node::default(), |whole, document| merge::merge_over(whole, document, &[]))?;
                 files.insert(file.clone(), services_of(&whole).collect());
             }
             if !files.get(&file).is_some_and(|services| services.contains_key(&other)) {
@@ -81,9 +82,9 @@ impl Loader<'_> {
         };
         for ((file, name), service) in chain.into_iter().rev() {
             // `!reset` in the extended service applies to its own files only.
-            merge::settle(&mut resolved, &["services", &name]);
-            self.copied.charge(resolved.extent(), &service.place)?;
-            resolved = merge::over(resolved, service, &["services", &name])?;
+            merge::finalize(&mut resolved, &["services", &name]);
+            self.copied.charge(resolved.tree_size(), &service.place)?;
+            resolved = merge::merge_over(resolved, service, &["services", &name])?;
             files.entry(file).or_default().insert(name, resolved.clone());
         }
         Ok(resolved)

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use crate::load::{Loader, read_env_files};
 use crate::location::{Error, Result};
 use crate::node::{Entry, Map, Node, Value};
-use crate::paths::Base;
+use crate::paths::PathBase;
 use crate::{Environment, merge};
 
 /// The sections that an included project contributes.
@@ -27,25 +27,25 @@ impl Loader<'_> {
     pub(crate) fn take_includes(
         &mut self,
         document: &mut Node,
-        base: &Base,
+        base: &PathBase,
         environment: &Environment,
     ) -> Result<Node> {
         let mut all = Node::new(&document.place, Value::Map(Map::default()));
         let Some(include) = document.as_map_mut().and_then(|top| top.remove("include")) else { return Ok(all) };
-        for one in include.as_list().ok_or_else(|| include.not("a list").below("include"))? {
+        for one in include.as_list().ok_or_else(|| include.type_error("a list").under_key("include"))? {
             let mut included = self.include(one, base, environment)?;
             drop_equal(&mut included, &all);
-            if let Some((section, entry, earlier)) = shared(&included, &all).next() {
+            if let Some((section, entry, earlier)) = common_resources(&included, &all).next() {
                 let words =
                     format!("conflicts with what is included from {}: define it in one of them only", earlier.place);
-                return Err(Error::at(&entry.place, words).below(&entry.key).below(section));
+                return Err(Error::at(&entry.place, words).under_key(&entry.key).under_key(section));
             }
-            all = merge::over(all, included, &[])?;
+            all = merge::merge_over(all, included, &[])?;
         }
         Ok(all)
     }
 
-    fn include(&mut self, one: &Node, base: &Base, environment: &Environment) -> Result<Node> {
+    fn include(&mut self, one: &Node, base: &PathBase, environment: &Environment) -> Result<Node> {
         let resolved = |node: Option<&Node>| -> Vec<PathBuf> {
             let items = node.map_or(&[][..], |node| node.as_list().unwrap_or(std::slice::from_ref(node)));
             items.iter().filter_map(Node::as_text).map(|path| base.resolve(path)).collect()
@@ -75,15 +75,15 @@ impl Loader<'_> {
             self.request.read,
             &mut self.warnings,
         )
-        .map_err(|error| error.placed(&one.place))?;
+        .map_err(|error| error.or_position(&one.place))?;
         let key = (files, own.directory.clone(), environment);
         let included = match self.includes.loaded.get(&key) {
             Some(included) => included.clone(),
             None => {
                 self.includes.open.push(key.0.clone());
-                let mut included = self.model(&key.0, &own, &key.2)?;
+                let mut included = self.load_and_merge(&key.0, &own, &key.2)?;
                 self.includes.open.pop();
-                own.complete_builds(&mut included);
+                own.set_default_build_contexts(&mut included);
                 if let Some(top) = included.as_map_mut() {
                     top.0.retain(|entry| RESOURCES.contains(&entry.key.as_str()));
                 }
@@ -91,19 +91,19 @@ impl Loader<'_> {
                 included
             }
         };
-        self.copied.charge(included.extent(), &one.place)?;
+        self.copied.charge(included.tree_size(), &one.place)?;
         Ok(included)
     }
 }
 
 /// Merges a document over what it includes, as an override file would be.
-pub(crate) fn over(mut included: Node, document: Node) -> Result<Node> {
+pub(crate) fn merge_over_included(mut included: Node, document: Node) -> Result<Node> {
     drop_equal(&mut included, &document);
-    merge::over(included, document, &[])
+    merge::merge_over(included, document, &[])
 }
 
 /// The resources that both define: the section, the entry of `included` and that of `other`.
-fn shared<'a>(included: &'a Node, other: &'a Node) -> impl Iterator<Item = (&'a str, &'a Entry, &'a Entry)> {
+fn common_resources<'a>(included: &'a Node, other: &'a Node) -> impl Iterator<Item = (&'a str, &'a Entry, &'a Entry)> {
     RESOURCES.into_iter().flat_map(move |section| {
         let (own, others) = (included.get(section).and_then(Node::as_map), other.get(section).and_then(Node::as_map));
         let entries = own.into_iter().flat_map(|map| &map.0);

@@ -26,7 +26,7 @@ impl<'a> Interpolation<'a> {
     }
 
     /// For texts that may be passwords.
-    pub(crate) fn discreet(environment: &'a Environment) -> Self {
+    pub(crate) fn redacting(environment: &'a Environment) -> Self {
         Self { is_discreet: true, ..Self::new(environment) }
     }
 
@@ -34,26 +34,25 @@ impl<'a> Interpolation<'a> {
     ///
     /// # Errors
     /// A `${` is not followed by a variable name, or a required variable is unset.
-    pub(crate) fn document(environment: &'a Environment, document: &mut Node) -> Result<Vec<Warning>> {
+    pub(crate) fn interpolate_document(environment: &'a Environment, document: &mut Node) -> Result<Vec<Warning>> {
         let mut warnings = Vec::new();
         let mut interpolation = Self::new(environment);
-        interpolation.node(document, &mut warnings)?;
+        interpolation.interpolate_node(document, &mut warnings)?;
         Ok(warnings)
     }
 
-    fn node(&mut self, node: &mut Node, warnings: &mut Vec<Warning>) -> Result<()> {
+    fn interpolate_node(&mut self, node: &mut Node, warnings: &mut Vec<Warning>) -> Result<()> {
         match &mut node.value {
             Value::Null => Ok(()),
             Value::List(list) => list.iter_mut().enumerate().try_for_each(|(index, item)| {
-                self.node(item, warnings).map_err(|error| error.below(&index.to_string()))
+                self.interpolate_node(item, warnings).map_err(|error| error.under_key(&index.to_string()))
             }),
-            Value::Map(map) => map
-                .0
-                .iter_mut()
-                .try_for_each(|entry| self.node(&mut entry.value, warnings).map_err(|error| error.below(&entry.key))),
+            Value::Map(map) => map.0.iter_mut().try_for_each(|entry| {
+                self.interpolate_node(&mut entry.value, warnings).map_err(|error| error.under_key(&entry.key))
+            }),
             Value::Text(text) if !text.contains('$') => Ok(()),
             Value::Text(text) => {
-                *text = self.text(text).map_err(|words| Error::at(&node.place, words))?;
+                *text = self.interpolate(text).map_err(|words| Error::at(&node.place, words))?;
                 warnings.extend(self.take_warnings(&node.place));
                 Ok(())
             }
@@ -62,18 +61,18 @@ impl<'a> Interpolation<'a> {
 
     /// A warning for each unset variable since the last call.
     pub(crate) fn take_warnings(&mut self, place: &Place) -> Vec<Warning> {
-        std::mem::take(&mut self.missing).iter().map(|name| unset(place, name)).collect()
+        std::mem::take(&mut self.missing).iter().map(|name| unset_warning(place, name)).collect()
     }
 
     /// One text.
     ///
     /// # Errors
     /// What is wrong with it.
-    pub(crate) fn text(&mut self, text: &str) -> Result<String, String> {
-        self.within(text, 0)
+    pub(crate) fn interpolate(&mut self, text: &str) -> Result<String, String> {
+        self.interpolate_at_depth(text, 0)
     }
 
-    fn within(&mut self, text: &str, depth: usize) -> Result<String, String> {
+    fn interpolate_at_depth(&mut self, text: &str, depth: usize) -> Result<String, String> {
         let is_discreet = self.is_discreet;
         let invalid = || {
             let quoted = if is_discreet { String::new() } else { format!(": {text:?}") };
@@ -90,14 +89,14 @@ impl<'a> Interpolation<'a> {
                 out.push('$');
                 rest = after;
             } else if let Some(inner) = after.strip_prefix('{') {
-                let end = closing(inner).ok_or_else(invalid)?;
+                let end = find_closing_brace(inner).ok_or_else(invalid)?;
                 let (inner, after) = inner.split_at(end);
-                out.push_str(&self.braced(inner, depth)?.ok_or_else(invalid)?);
+                out.push_str(&self.expand_braced(inner, depth)?.ok_or_else(invalid)?);
                 rest = after.strip_prefix('}').unwrap_or(after);
             } else {
                 let (name, after) = after.split_at(name_length(after));
                 // Before any other character, `$` is literal: `$(date)`, `^word$`.
-                out.push_str(&if name.is_empty() { "$".to_owned() } else { self.value(name) });
+                out.push_str(&if name.is_empty() { "$".to_owned() } else { self.lookup(name) });
                 rest = after;
             }
             self.expanded += out.len() - length;
@@ -110,13 +109,13 @@ impl<'a> Interpolation<'a> {
     }
 
     /// Expands the contents of `${…}`: a name and an optional operator. `None` if the syntax is invalid.
-    fn braced(&mut self, inner: &str, depth: usize) -> Result<Option<String>, String> {
+    fn expand_braced(&mut self, inner: &str, depth: usize) -> Result<Option<String>, String> {
         let (name, rest) = inner.split_at(name_length(inner));
         if name.is_empty() {
             return Ok(None);
         }
         if rest.is_empty() {
-            return Ok(Some(self.value(name)));
+            return Ok(Some(self.lookup(name)));
         }
         let (is_strict, operation) = match rest.strip_prefix(':') {
             Some(operation) => (true, operation),
@@ -128,17 +127,17 @@ impl<'a> Interpolation<'a> {
         let words = characters.as_str();
         Ok(Some(match (operator, value) {
             (Some('-' | '?'), Some(value)) => value,
-            (Some('-'), None) | (Some('+'), Some(_)) => self.within(words, depth + 1)?,
+            (Some('-'), None) | (Some('+'), Some(_)) => self.interpolate_at_depth(words, depth + 1)?,
             (Some('+'), None) => String::new(),
             (Some('?'), None) => {
-                let words = self.within(words, depth + 1)?;
+                let words = self.interpolate_at_depth(words, depth + 1)?;
                 return Err(format!("required variable {name} is missing a value: {words}"));
             }
             _ => return Ok(None),
         }))
     }
 
-    fn value(&mut self, name: &str) -> String {
+    fn lookup(&mut self, name: &str) -> String {
         match self.environment.get(name) {
             Some(value) => value.clone(),
             None => {
@@ -149,7 +148,7 @@ impl<'a> Interpolation<'a> {
     }
 }
 
-fn unset(place: &Place, name: &str) -> Warning {
+fn unset_warning(place: &Place, name: &str) -> Warning {
     let message = format!("The {name:?} variable is not set. Defaulting to a blank string.");
     Warning { place: Some(place.clone()), message }
 }
@@ -163,7 +162,7 @@ fn name_length(text: &str) -> usize {
 }
 
 /// Where the brace closes that was opened before `text`. Others that belong to no variable count if they come in pairs.
-fn closing(text: &str) -> Option<usize> {
+fn find_closing_brace(text: &str) -> Option<usize> {
     let found = |all_count: bool| {
         let (mut open, mut before) = (0, ' ');
         for (index, character) in text.char_indices() {
@@ -187,7 +186,7 @@ mod tests {
 
     fn expand(text: &str) -> Result<String, String> {
         let environment = [("A", "1"), ("EMPTY", "")].map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-        Interpolation::new(&environment).text(text)
+        Interpolation::new(&environment).interpolate(text)
     }
 
     #[test]

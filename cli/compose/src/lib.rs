@@ -39,9 +39,13 @@ pub mod values;
 mod yaml;
 
 pub use crate::text::decode;
-pub use load::{Loaded, Request, complete, load};
+#[allow(deprecated)]
+pub use load::complete;
+pub use load::{Loaded, Request, load, load_env_files};
 pub use location::{Error, Place, Result, Warning};
-pub use project::{DEFAULT_NETWORK, Project, Source, is_name, restarts_with};
+#[allow(deprecated)]
+pub use project::is_name;
+pub use project::{DEFAULT_NETWORK, Project, Source, is_valid_project_name, restarts_with};
 pub use pulls::ImagePolicy;
 
 /// Variables by name.

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use crate::include::{self, Includes};
 use crate::interpolate::Interpolation;
 use crate::location::{Error, Result, Warning};
-use crate::node::{Entry, Extent, Map, Node, Value};
-use crate::paths::Base;
+use crate::node::{Entry, Map, Node, TreeSize, Value};
+use crate::paths::PathBase;
 use crate::project::{self, Project};
 use crate::{Environment, canonical, dotenv, merge, short_syntax, yaml};
 
@@ -21,7 +21,7 @@ const ENV_FILE: &str = ".env";
 const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 
 /// Reads a file.
-type Read<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
+type ReadFileFn<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 
 /// What is to be loaded.
 pub struct Request<'a> {
@@ -42,7 +42,7 @@ pub struct Request<'a> {
     /// Skips interpolation.
     pub is_raw: bool,
     /// Reads a file.
-    pub read: Read<'a>,
+    pub read: ReadFileFn<'a>,
 }
 
 /// A loaded project and its warnings.
@@ -59,16 +59,17 @@ pub struct Loaded {
 /// # Errors
 /// A file cannot be read or is invalid. The error has its name and line.
 pub fn load(request: &Request<'_>) -> Result<Loaded> {
-    let mut loader = Loader { request, warnings: Vec::new(), includes: Includes::default(), copied: Extent::default() };
+    let mut loader =
+        Loader { request, warnings: Vec::new(), includes: Includes::default(), copied: TreeSize::default() };
     let mut environment = request.environment.clone();
     let base = loader.base(&request.directory);
     read_env_files(&mut environment, &request.directory, &request.env_files, request.read, &mut loader.warnings)?;
-    let name = loader.name(&environment)?;
+    let name = loader.project_name(&environment)?;
     let usual_name = environment.insert(PROJECT_NAME.to_owned(), name.clone());
-    let mut tree = loader.model(&request.files, &base, &environment)?;
-    merge::settle(&mut tree, &[]);
-    loader.leave_out(&mut tree);
-    let context = project::Context { request, name, usual_name, environment };
+    let mut tree = loader.load_and_merge(&request.files, &base, &environment)?;
+    merge::finalize(&mut tree, &[]);
+    loader.remove_obsolete_keys(&mut tree);
+    let context = project::LoadContext { request, name, usual_name, environment };
     let project = Project::new(tree, context, &mut loader.warnings)?;
     let mut seen = BTreeSet::new();
     loader.warnings.retain(|warning| seen.insert(warning.message.clone()));
@@ -79,11 +80,11 @@ pub fn load(request: &Request<'_>) -> Result<Loaded> {
 ///
 /// # Errors
 /// It cannot be read: in Go's words.
-pub(crate) fn read(request: &Request<'_>, path: &Path) -> Result<String> {
-    (request.read)(path).map_err(|failure| unreadable(path, &failure))
+pub(crate) fn read_file(request: &Request<'_>, path: &Path) -> Result<String> {
+    (request.read)(path).map_err(|failure| open_error(path, &failure))
 }
 
-fn unreadable(path: &Path, failure: &io::Error) -> Error {
+fn open_error(path: &Path, failure: &io::Error) -> Error {
     let words = match failure.kind() {
         io::ErrorKind::NotFound => "no such file or directory".to_owned(),
         io::ErrorKind::InvalidData => "it is not UTF-8 text".to_owned(),
@@ -96,15 +97,31 @@ fn unreadable(path: &Path, failure: &io::Error) -> Error {
 ///
 /// # Errors
 /// A named file cannot be read or has an invalid line.
-pub fn complete(environment: &mut Environment, directory: &Path, named: &[PathBuf], read: Read<'_>) -> Result<()> {
+pub fn load_env_files(
+    environment: &mut Environment,
+    directory: &Path,
+    named: &[PathBuf],
+    read: ReadFileFn<'_>,
+) -> Result<()> {
     read_env_files(environment, directory, named, read, &mut Vec::new())
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `load_env_files`")]
+pub fn complete(
+    environment: &mut Environment,
+    directory: &Path,
+    named: &[PathBuf],
+    read: ReadFileFn<'_>,
+) -> Result<()> {
+    load_env_files(environment, directory, named, read)
 }
 
 pub(crate) fn read_env_files(
     environment: &mut Environment,
     directory: &Path,
     named: &[PathBuf],
-    read: Read<'_>,
+    read: ReadFileFn<'_>,
     warnings: &mut Vec<Warning>,
 ) -> Result<()> {
     let usual = [directory.join(ENV_FILE)];
@@ -117,9 +134,9 @@ pub(crate) fn read_env_files(
             |error: &io::Error| matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::IsADirectory);
         let text = match read(&path) {
             Err(error) if named.is_empty() && is_absent(&error) => continue,
-            text => text.map_err(|error| unreadable(&path, &error))?,
+            text => text.map_err(|error| open_error(&path, &error))?,
         };
-        dotenv::read(&path.display().to_string(), &text, environment, &mut found, warnings)?;
+        dotenv::parse_env_file(&path.display().to_string(), &text, environment, &mut found, warnings)?;
     }
     for (name, value) in found {
         environment.entry(name).or_insert(value);
@@ -133,47 +150,52 @@ pub(crate) struct Loader<'a> {
     pub(crate) warnings: Vec<Warning>,
     pub(crate) includes: Includes,
     /// What `extends` and `include` have copied so far.
-    pub(crate) copied: Extent,
+    pub(crate) copied: TreeSize,
 }
 
 impl Loader<'_> {
-    pub(crate) fn base(&self, directory: &Path) -> Base {
+    pub(crate) fn base(&self, directory: &Path) -> PathBase {
         let home = self.request.environment.get("HOME").map(PathBuf::from);
-        Base { directory: directory.to_owned(), home }
+        PathBase { directory: directory.to_owned(), home }
     }
 
     /// Determines the project name. It is needed first, because interpolation can refer to it.
-    fn name(&self, environment: &Environment) -> Result<String> {
+    fn project_name(&self, environment: &Environment) -> Result<String> {
         if let Some(name) = &self.request.name {
             return Ok(name.clone());
         }
         let mut name = None;
         for path in &self.request.files {
             let file = Arc::from(path.display().to_string());
-            for document in yaml::read(&file, &read(self.request, path)?)? {
+            for document in yaml::parse_documents(&file, &read_file(self.request, path)?)? {
                 if let Some(node) = document.get("name")
                     && let Some(text) = node.as_text()
                 {
-                    let text = Interpolation::new(environment).text(text);
+                    let text = Interpolation::new(environment).interpolate(text);
                     name = Some(project::normalised_name(&text.map_err(|words| Error::at(&node.place, words))?));
                 }
             }
         }
-        match name.unwrap_or_else(|| project::name_of(&self.request.directory)) {
+        match name.unwrap_or_else(|| project::name_from_directory(&self.request.directory)) {
             name if name.is_empty() => Err(Error::new("project name must not be empty: set one with --project-name")),
             name => Ok(name),
         }
     }
 
     /// Files over each other, with all that they include and extend.
-    pub(crate) fn model(&mut self, files: &[PathBuf], base: &Base, environment: &Environment) -> Result<Node> {
+    pub(crate) fn load_and_merge(
+        &mut self,
+        files: &[PathBuf],
+        base: &PathBase,
+        environment: &Environment,
+    ) -> Result<Node> {
         let mut whole = None;
         for path in files {
-            for mut document in self.documents(path, base, environment)? {
+            for mut document in self.load_documents(path, base, environment)? {
                 let included = self.take_includes(&mut document, base, environment)?;
                 self.extend(&mut document, &included, path, base, environment)?;
                 let below = whole.unwrap_or_else(|| Node::new(&crate::Place::default(), Value::Map(Map::default())));
-                whole = Some(merge::over(below, include::over(included, document)?, &[])?);
+                whole = Some(merge::merge_over(below, include::merge_over_included(included, document)?, &[])?);
             }
         }
         // An override file may hold nothing but comments.
@@ -182,22 +204,27 @@ impl Loader<'_> {
     }
 
     /// The documents of a file, interpolated and in the long syntax.
-    pub(crate) fn documents(&mut self, path: &Path, base: &Base, environment: &Environment) -> Result<Vec<Node>> {
+    pub(crate) fn load_documents(
+        &mut self,
+        path: &Path,
+        base: &PathBase,
+        environment: &Environment,
+    ) -> Result<Vec<Node>> {
         let file = Arc::from(path.display().to_string());
-        let mut documents = yaml::read(&file, &read(self.request, path)?)?;
+        let mut documents = yaml::parse_documents(&file, &read_file(self.request, path)?)?;
         for document in &mut documents {
             if !self.request.is_raw {
-                self.warnings.extend(Interpolation::document(environment, document)?);
+                self.warnings.extend(Interpolation::interpolate_document(environment, document)?);
                 self.warnings.extend(short_syntax::unknown_volume_options(document));
             }
-            canonical::document(document)?;
-            base.document(document);
+            canonical::normalize_document(document)?;
+            base.resolve_document(document);
         }
         Ok(documents)
     }
 
     /// Removes the obsolete `version` key, with a warning.
-    fn leave_out(&mut self, tree: &mut Node) {
+    fn remove_obsolete_keys(&mut self, tree: &mut Node) {
         let Some(top) = tree.as_map_mut() else { return };
         let place = top.entry("version").map(|Entry { place, .. }| place.clone());
         if top.remove("version").is_some() {

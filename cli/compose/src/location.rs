@@ -62,17 +62,17 @@ impl Error {
 
     /// An error at a source position.
     pub fn at(place: &Place, message: impl Into<String>) -> Self {
-        Self::new(message).placed(place)
+        Self::new(message).or_position(place)
     }
 
     /// Sets the source position, unless a more precise one is already set.
-    pub(crate) fn placed(mut self, place: &Place) -> Self {
+    pub(crate) fn or_position(mut self, place: &Place) -> Self {
         self.place.get_or_insert_with(|| place.clone());
         self
     }
 
     /// Prepends `key` to the error's key path.
-    pub(crate) fn below(mut self, key: &str) -> Self {
+    pub(crate) fn under_key(mut self, key: &str) -> Self {
         self.path.push(key.to_owned());
         self
     }

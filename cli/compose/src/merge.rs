@@ -7,14 +7,14 @@ use std::path::Path;
 use skep_common::mount_point;
 
 use crate::location::{Error, Result};
-use crate::node::{Map, Mark, Node, Value};
+use crate::node::{Map, MergeMark, Node, Value};
 
 /// Sets one value over another. `path` leads to them from the top.
 ///
 /// # Errors
 /// They are of different kinds.
-pub(crate) fn over(below: Node, above: Node, path: &[&str]) -> Result<Node> {
-    if above.mark != Mark::None || below.mark == Mark::Reset || is_replaced(path) {
+pub(crate) fn merge_over(below: Node, above: Node, path: &[&str]) -> Result<Node> {
+    if above.mark != MergeMark::None || below.mark == MergeMark::Reset || is_replaced(path) {
         return Ok(above);
     }
     if above.value == Value::Null {
@@ -24,7 +24,7 @@ pub(crate) fn over(below: Node, above: Node, path: &[&str]) -> Result<Node> {
     let value = match (below.value, above.value) {
         (Value::Null, above) => above,
         (Value::Map(below), Value::Map(above)) if is_another_driver(path, &below, &above) => Value::Map(above),
-        (Value::Map(below), Value::Map(above)) => Value::Map(maps(below, above, path)?),
+        (Value::Map(below), Value::Map(above)) => Value::Map(merge_maps(below, above, path)?),
         (Value::List(mut below), Value::List(above)) => {
             below.extend(above);
             Value::List(below)
@@ -39,7 +39,7 @@ pub(crate) fn over(below: Node, above: Node, path: &[&str]) -> Result<Node> {
     Ok(Node { value, place, mark })
 }
 
-fn maps(mut below: Map, above: Map, path: &[&str]) -> Result<Map> {
+fn merge_maps(mut below: Map, above: Map, path: &[&str]) -> Result<Map> {
     let indexes: BTreeMap<String, usize> =
         below.0.iter().zip(0..).map(|(entry, index)| (entry.key.clone(), index)).collect();
     for entry in above.0 {
@@ -49,7 +49,7 @@ fn maps(mut below: Map, above: Map, path: &[&str]) -> Result<Map> {
         };
         let present = &mut below.0[index];
         let path: Vec<&str> = path.iter().copied().chain([entry.key.as_str()]).collect();
-        present.value = over(std::mem::take(&mut present.value), entry.value, &path)?;
+        present.value = merge_over(std::mem::take(&mut present.value), entry.value, &path)?;
         present.place = entry.place;
     }
     Ok(below)
@@ -74,31 +74,31 @@ fn is_another_driver(path: &[&str], below: &Map, above: &Map) -> bool {
 }
 
 /// Finishes a merge: applies and clears the merge marks, and keeps the later of two list items with the same key.
-pub(crate) fn settle(node: &mut Node, path: &[&str]) {
-    node.mark = Mark::None;
+pub(crate) fn finalize(node: &mut Node, path: &[&str]) {
+    node.mark = MergeMark::None;
     match &mut node.value {
         Value::Map(map) => {
-            map.0.retain(|entry| entry.value.mark != Mark::Reset);
+            map.0.retain(|entry| entry.value.mark != MergeMark::Reset);
             for entry in &mut map.0 {
                 let path: Vec<&str> = path.iter().copied().chain([entry.key.as_str()]).collect();
-                settle(&mut entry.value, &path);
+                finalize(&mut entry.value, &path);
             }
         }
         Value::List(list) => {
-            list.retain(|item| item.mark != Mark::Reset);
-            list.iter_mut().for_each(|item| settle(item, path));
-            if let Some(identity) = identity(path) {
-                *list = unique(std::mem::take(list), identity);
+            list.retain(|item| item.mark != MergeMark::Reset);
+            list.iter_mut().for_each(|item| finalize(item, path));
+            if let Some(identity) = dedup_key_for(path) {
+                *list = dedup_by_key(std::mem::take(list), identity);
             }
         }
         Value::Null | Value::Text(_) => {}
     }
 }
 
-type Identity = fn(&Node) -> String;
+type DedupKeyFn = fn(&Node) -> String;
 
 /// The later one takes the place of the earlier.
-fn unique(list: Vec<Node>, identity: Identity) -> Vec<Node> {
+fn dedup_by_key(list: Vec<Node>, identity: DedupKeyFn) -> Vec<Node> {
     let (mut kept, mut places) = (Vec::<Node>::new(), BTreeMap::new());
     for item in list {
         match places.get(&identity(&item)) {
@@ -113,17 +113,17 @@ fn unique(list: Vec<Node>, identity: Identity) -> Vec<Node> {
 }
 
 /// The function that identifies items of the list at `path`, if they must be unique.
-fn identity(path: &[&str]) -> Option<Identity> {
+fn dedup_key_for(path: &[&str]) -> Option<DedupKeyFn> {
     let text = |item: &Node| item.as_text().unwrap_or_default().to_owned();
     Some(match path {
         ["networks", _, "ipam", "config"] => |item| item.text_of("subnet").to_owned(),
-        ["services", _, "ports"] => port,
+        ["services", _, "ports"] => port_key,
         ["services", _, "volumes" | "devices"] => |item| {
             let target = item.text_of("target");
             mount_point::target(target).unwrap_or_else(|| target.to_owned())
         },
-        ["services", _, "secrets"] => |item| file_below("/run/secrets", item),
-        ["services", _, "configs"] => |item| file_below("/", item),
+        ["services", _, "secrets"] => |item| file_target_path("/run/secrets", item),
+        ["services", _, "configs"] => |item| file_target_path("/", item),
         ["services", _, "env_file"] => |item| item.text_of("path").to_owned(),
         [
             "services",
@@ -137,12 +137,12 @@ fn identity(path: &[&str]) -> Option<Identity> {
 }
 
 /// Where a container has a secret or a config.
-fn file_below(directory: &str, item: &Node) -> String {
+fn file_target_path(directory: &str, item: &Node) -> String {
     let target = Some(item.text_of("target")).filter(|target| !target.is_empty());
     Path::new(directory).join(target.unwrap_or(item.text_of("source"))).display().to_string()
 }
 
-fn port(item: &Node) -> String {
+fn port_key(item: &Node) -> String {
     let or = |key: &str, usual: &str| match item.text_of(key) {
         "" => usual.to_owned(),
         text => text.to_owned(),

@@ -7,12 +7,12 @@ use crate::location::{Error, Place};
 pub(crate) struct Node {
     pub(crate) value: Value,
     pub(crate) place: Place,
-    pub(crate) mark: Mark,
+    pub(crate) mark: MergeMark,
 }
 
 /// What a value does to the one that it is merged over.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Mark {
+pub(crate) enum MergeMark {
     /// It is merged.
     #[default]
     None,
@@ -24,7 +24,7 @@ pub(crate) enum Mark {
 
 /// The size of a tree.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Extent {
+pub(crate) struct TreeSize {
     pub(crate) values: usize,
     /// Of keys and texts.
     pub(crate) bytes: usize,
@@ -36,9 +36,9 @@ const VALUES_MAX: usize = 1_000_000;
 /// The most bytes of text that they, or variables, may expand to.
 pub(crate) const BYTES_MAX: usize = 64 << 20;
 
-impl Extent {
+impl TreeSize {
     /// Adds to a running total, and refuses one that no project needs.
-    pub(crate) fn charge(&mut self, more: Extent, place: &Place) -> Result<(), Error> {
+    pub(crate) fn charge(&mut self, more: TreeSize, place: &Place) -> Result<(), Error> {
         (self.values, self.bytes) = (self.values + more.values, self.bytes + more.bytes);
         if self.values > VALUES_MAX {
             return Err(Error::at(place, format!("there are more than {VALUES_MAX} values")));
@@ -122,7 +122,7 @@ impl Map {
 
 impl Node {
     pub(crate) fn new(place: &Place, value: Value) -> Self {
-        Self { value, place: place.clone(), mark: Mark::None }
+        Self { value, place: place.clone(), mark: MergeMark::None }
     }
 
     pub(crate) fn text(place: &Place, text: impl Into<String>) -> Self {
@@ -130,7 +130,7 @@ impl Node {
     }
 
     /// A map of these texts; those that are empty are left out.
-    pub(crate) fn texts<const N: usize>(place: &Place, fields: [(&str, &str); N]) -> Self {
+    pub(crate) fn string_map<const N: usize>(place: &Place, fields: [(&str, &str); N]) -> Self {
         let given = fields.into_iter().filter(|(_, text)| !text.is_empty());
         let entry = |(key, text): (&str, &str)| Entry {
             key: key.to_owned(),
@@ -179,20 +179,20 @@ impl Node {
     }
 
     /// Where the last of these keys is written, each below the one before.
-    pub(crate) fn place_of(&self, path: &[&str]) -> Option<&Place> {
+    pub(crate) fn position_of(&self, path: &[&str]) -> Option<&Place> {
         let (key, rest) = path.split_first()?;
         let entry = self.as_map()?.entry(key)?;
-        if rest.is_empty() { Some(&entry.place) } else { entry.value.place_of(rest) }
+        if rest.is_empty() { Some(&entry.place) } else { entry.value.position_of(rest) }
     }
 
     /// Its size with everything below it.
-    pub(crate) fn extent(&self) -> Extent {
-        let add = |sum: Extent, (key, inner): (&str, &Node)| {
-            let inner = inner.extent();
+    pub(crate) fn tree_size(&self) -> TreeSize {
+        let add = |sum: TreeSize, (key, inner): (&str, &Node)| {
+            let inner = inner.tree_size();
             let depth = sum.depth.max(inner.depth + 1);
-            Extent { values: sum.values + inner.values, bytes: sum.bytes + key.len() + inner.bytes, depth }
+            TreeSize { values: sum.values + inner.values, bytes: sum.bytes + key.len() + inner.bytes, depth }
         };
-        let own = Extent { values: 1, bytes: self.as_text().map_or(0, str::len), depth: 0 };
+        let own = TreeSize { values: 1, bytes: self.as_text().map_or(0, str::len), depth: 0 };
         match &self.value {
             Value::Null | Value::Text(_) => own,
             Value::List(list) => list.iter().map(|item| ("", item)).fold(own, add),
@@ -211,7 +211,7 @@ impl Node {
     }
 
     /// The error for a value that is not of the `expected` type.
-    pub(crate) fn not(&self, expected: &str) -> Error {
+    pub(crate) fn type_error(&self, expected: &str) -> Error {
         Error::at(&self.place, format!("must be {expected}, not {}", self.kind()))
     }
 }

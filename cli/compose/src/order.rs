@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 /// A service's state in the depth-first search.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Seen {
+enum VisitState {
     Open,
     Done,
 }
@@ -13,7 +13,7 @@ enum Seen {
 ///
 /// # Errors
 /// A dependency cycle, as the services in it.
-pub(crate) fn sorted<'a>(needs: &BTreeMap<&'a str, Vec<&'a str>>) -> Result<Vec<&'a str>, Vec<&'a str>> {
+pub(crate) fn topological_sort<'a>(needs: &BTreeMap<&'a str, Vec<&'a str>>) -> Result<Vec<&'a str>, Vec<&'a str>> {
     let (mut seen, mut sorted) = (BTreeMap::new(), Vec::new());
     for &name in needs.keys() {
         visit(name, needs, &mut seen, &mut Vec::new(), &mut sorted)?;
@@ -24,23 +24,23 @@ pub(crate) fn sorted<'a>(needs: &BTreeMap<&'a str, Vec<&'a str>>) -> Result<Vec<
 fn visit<'a>(
     name: &'a str,
     needs: &BTreeMap<&'a str, Vec<&'a str>>,
-    seen: &mut BTreeMap<&'a str, Seen>,
+    seen: &mut BTreeMap<&'a str, VisitState>,
     trail: &mut Vec<&'a str>,
     sorted: &mut Vec<&'a str>,
 ) -> Result<(), Vec<&'a str>> {
     trail.push(name);
     match seen.get(name) {
-        Some(Seen::Done) => {}
-        Some(Seen::Open) => {
+        Some(VisitState::Done) => {}
+        Some(VisitState::Open) => {
             let begin = trail.iter().position(|other| *other == name).unwrap_or(0);
             return Err(trail.split_off(begin));
         }
         None => {
-            seen.insert(name, Seen::Open);
+            seen.insert(name, VisitState::Open);
             for &needed in needs.get(name).into_iter().flatten() {
                 visit(needed, needs, seen, trail, sorted)?;
             }
-            seen.insert(name, Seen::Done);
+            seen.insert(name, VisitState::Done);
             sorted.push(name);
         }
     }
@@ -59,8 +59,8 @@ mod tests {
             all.iter().map(|(name, needed)| (*name, needed.to_vec())).collect::<BTreeMap<_, _>>()
         };
         let web = needs(&[("app", &["db"]), ("db", &[]), ("web", &["app", "db"])]);
-        assert_eq!(sorted(&web).unwrap(), ["db", "app", "web"]);
+        assert_eq!(topological_sort(&web).unwrap(), ["db", "app", "web"]);
         let circle = needs(&[("a", &["b"]), ("b", &["c"]), ("c", &["b"])]);
-        assert_eq!(sorted(&circle).unwrap_err(), ["b", "c", "b"]);
+        assert_eq!(topological_sort(&circle).unwrap_err(), ["b", "c", "b"]);
     }
 }

@@ -9,7 +9,7 @@ use crate::node::Node;
 use crate::read;
 
 /// Keys whose values are the user's own words: they stay as they are, empty or not.
-const OWN: [&str; 13] = [
+const VERBATIM_KEYS: [&str; 13] = [
     "annotations",
     "additional_contexts",
     "args",
@@ -26,75 +26,78 @@ const OWN: [&str; 13] = [
 ];
 
 /// Keys for which `false` is meaningful and is printed.
-const ANSWERS: [&str; 6] = ["attach", "create_host_path", "enable_ipv4", "enable_ipv6", "init", "required"];
+const KEEP_FALSE_KEYS: [&str; 6] = ["attach", "create_host_path", "enable_ipv4", "enable_ipv6", "init", "required"];
 
 /// Everything in its long form; what is not said is left out.
-pub(crate) fn whole(project: &Project, tree: &Node) -> Result<Value> {
+pub(crate) fn project_to_json(project: &Project, tree: &Node) -> Result<Value> {
     let mut top = Map::new();
     top.insert("name".to_owned(), json!(project.name));
     let sections = [
-        ("services", value(&project.services)?),
-        ("networks", value(&project.networks)?),
-        ("volumes", value(&project.volumes)?),
-        ("secrets", value(&project.secrets)?),
-        ("configs", value(&project.configs)?),
+        ("services", section_to_json(&project.services)?),
+        ("networks", section_to_json(&project.networks)?),
+        ("volumes", section_to_json(&project.volumes)?),
+        ("secrets", section_to_json(&project.secrets)?),
+        ("configs", section_to_json(&project.configs)?),
     ];
     for (name, section) in sections {
         let Value::Object(entries) = section else { continue };
-        let section: Map<String, Value> = entries.into_iter().map(|(key, entry)| (key, item(entry))).collect();
+        let section: Map<String, Value> = entries.into_iter().map(|(key, entry)| (key, prune_item(entry))).collect();
         if !section.is_empty() || name == "services" {
             top.insert(name.to_owned(), Value::Object(section));
         }
     }
     for entry in tree.as_map().into_iter().flat_map(|map| &map.0).filter(|entry| entry.key.starts_with("x-")) {
-        top.insert(entry.key.clone(), read::read(&entry.value)?);
+        top.insert(entry.key.clone(), read::from_node(&entry.value)?);
     }
     Ok(Value::Object(top))
 }
 
 /// Escapes `$` in values so that it is not interpolated. Keys are never interpolated.
-pub(crate) fn escape(value: &mut Value) {
+pub(crate) fn escape_dollars(value: &mut Value) {
     match value {
         Value::String(text) => *text = text.replace('$', "$$"),
-        Value::Array(list) => list.iter_mut().for_each(escape),
-        Value::Object(fields) => fields.values_mut().for_each(escape),
+        Value::Array(list) => list.iter_mut().for_each(escape_dollars),
+        Value::Object(fields) => fields.values_mut().for_each(escape_dollars),
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
     }
 }
 
-pub(crate) fn yaml(whole: &Value) -> Result<String> {
+pub(crate) fn to_yaml(whole: &Value) -> Result<String> {
     yaml_serde::to_string(whole).map_err(|error| Error::new(error.to_string()))
 }
 
-fn value(section: &impl Serialize) -> Result<Value> {
+fn section_to_json(section: &impl Serialize) -> Result<Value> {
     serde_json::to_value(section).map_err(|error| Error::new(error.to_string()))
 }
 
 /// Prunes an element of a collection, keeping it even if it is empty.
-fn item(value: Value) -> Value {
+fn prune_item(value: Value) -> Value {
     match value {
         Value::String(text) => Value::String(text),
-        value => said("", value).unwrap_or(Value::Null),
+        value => prune_empty("", value).unwrap_or(Value::Null),
     }
 }
 
 /// Removes empty and default values. `None` if nothing remains.
-fn said(key: &str, value: Value) -> Option<Value> {
+fn prune_empty(key: &str, value: Value) -> Option<Value> {
     match value {
         Value::Null => None,
-        Value::Bool(false) if !ANSWERS.contains(&key) => None,
+        Value::Bool(false) if !KEEP_FALSE_KEYS.contains(&key) => None,
         Value::String(text) if text.is_empty() => None,
-        Value::Array(list) if list.is_empty() && !OWN.contains(&key) => None,
-        Value::Array(list) => Some(Value::Array(list.into_iter().map(item).collect())),
-        Value::Object(fields) if OWN.contains(&key) => (!fields.is_empty()).then_some(Value::Object(fields)),
+        Value::Array(list) if list.is_empty() && !VERBATIM_KEYS.contains(&key) => None,
+        Value::Array(list) => Some(Value::Array(list.into_iter().map(prune_item).collect())),
+        Value::Object(fields) if VERBATIM_KEYS.contains(&key) => (!fields.is_empty()).then_some(Value::Object(fields)),
         // A name alone says that it is used.
         Value::Object(fields) if matches!(key, "networks" | "depends_on") => {
-            let fields: Map<String, Value> = fields.into_iter().map(|(name, field)| (name, item(field))).collect();
+            let fields: Map<String, Value> =
+                fields.into_iter().map(|(name, field)| (name, prune_item(field))).collect();
             (!fields.is_empty()).then_some(Value::Object(fields))
         }
         Value::Object(fields) => {
-            let fields: Map<String, Value> =
-                fields.into_iter().filter_map(|(name, field)| said(&name, field).map(|field| (name, field))).collect();
+            let fields: Map<String, Value> = fields
+                .into_iter()
+                .filter_map(|(name, field)| prune_empty(&name, field).map(|field| (name, field)))
+                .collect();
             (!fields.is_empty()).then_some(Value::Object(fields))
         }
         value => Some(value),

@@ -6,29 +6,29 @@ use crate::node::{Node, Value};
 
 /// The directory that relative paths are resolved against, and the home directory for `~`.
 #[derive(Debug, Clone)]
-pub(crate) struct Base {
+pub(crate) struct PathBase {
     pub(crate) directory: PathBuf,
     pub(crate) home: Option<PathBuf>,
 }
 
-impl Base {
+impl PathBase {
     /// A path of a file, absolute.
     pub(crate) fn resolve(&self, path: &str) -> PathBuf {
         let home =
             path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')).zip(self.home.as_ref());
-        normalised(&match home {
+        normalize_path(&match home {
             Some((rest, home)) => home.join(rest.trim_start_matches('/')),
             None => self.directory.join(path),
         })
     }
 
     /// Resolves every host path in a document.
-    pub(crate) fn document(&self, document: &mut Node) {
-        each(document, "services", |service| self.service(service));
+    pub(crate) fn resolve_document(&self, document: &mut Node) {
+        for_each_in_section(document, "services", |service| self.resolve_service(service));
         for kind in ["secrets", "configs"] {
-            each(document, kind, |blob| self.field(blob, "file"));
+            for_each_in_section(document, kind, |blob| self.field(blob, "file"));
         }
-        each(document, "volumes", |volume| {
+        for_each_in_section(document, "volumes", |volume| {
             // A volume of the `local` driver that bind-mounts a directory.
             if let Some(options) = field(volume, "driver_opts")
                 && options.text_of("o").split(',').any(|option| option == "bind")
@@ -40,8 +40,8 @@ impl Base {
 
     /// Defaults each build's context to this directory. Apply it to the merged project: one file may leave the context
     /// to another.
-    pub(crate) fn complete_builds(&self, project: &mut Node) {
-        each(project, "services", |service| {
+    pub(crate) fn set_default_build_contexts(&self, project: &mut Node) {
+        for_each_in_section(project, "services", |service| {
             let Some(build) = field(service, "build").filter(|build| build.get("context").is_none()) else { return };
             let context = Node::text(&build.place, self.directory.display().to_string());
             if let Some(build) = build.as_map_mut() {
@@ -50,7 +50,7 @@ impl Base {
         });
     }
 
-    fn service(&self, service: &mut Node) {
+    fn resolve_service(&self, service: &mut Node) {
         if let Some(build) = field(service, "build") {
             if is_local(build.text_of("context")) {
                 self.field(build, "context");
@@ -58,14 +58,14 @@ impl Base {
             if let Some(contexts) = field(build, "additional_contexts").and_then(Node::as_map_mut) {
                 contexts.0.iter_mut().for_each(|entry| {
                     if entry.value.as_text().is_some_and(is_local) {
-                        self.text(&mut entry.value);
+                        self.resolve_node(&mut entry.value);
                     }
                 });
             }
         }
-        items(service, "env_file", |file| self.field(file, "path"));
-        items(service, "label_file", |file| self.text(file));
-        items(service, "volumes", |mount| {
+        for_each_item(service, "env_file", |file| self.field(file, "path"));
+        for_each_item(service, "label_file", |file| self.resolve_node(file));
+        for_each_item(service, "volumes", |mount| {
             if mount.text_of("type") == "bind" {
                 self.field(mount, "source");
             }
@@ -74,11 +74,11 @@ impl Base {
 
     fn field(&self, node: &mut Node, key: &str) {
         if let Some(value) = field(node, key) {
-            self.text(value);
+            self.resolve_node(value);
         }
     }
 
-    fn text(&self, node: &mut Node) {
+    fn resolve_node(&self, node: &mut Node) {
         if let Value::Text(text) = &mut node.value
             && !text.is_empty()
         {
@@ -91,13 +91,13 @@ fn field<'a>(node: &'a mut Node, key: &str) -> Option<&'a mut Node> {
     node.as_map_mut()?.get_mut(key)
 }
 
-fn each(document: &mut Node, section: &str, change: impl Fn(&mut Node)) {
+fn for_each_in_section(document: &mut Node, section: &str, change: impl Fn(&mut Node)) {
     if let Some(map) = field(document, section).and_then(Node::as_map_mut) {
         map.0.iter_mut().for_each(|entry| change(&mut entry.value));
     }
 }
 
-fn items(node: &mut Node, key: &str, change: impl Fn(&mut Node)) {
+fn for_each_item(node: &mut Node, key: &str, change: impl Fn(&mut Node)) {
     if let Some(Value::List(list)) = field(node, key).map(|node| &mut node.value) {
         list.iter_mut().for_each(change);
     }
@@ -110,7 +110,7 @@ fn is_local(context: &str) -> bool {
 }
 
 /// Without `.` and `..`, as far as the text alone tells.
-fn normalised(path: &Path) -> PathBuf {
+fn normalize_path(path: &Path) -> PathBuf {
     let mut normal = PathBuf::new();
     for component in path.components() {
         match component {
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn paths_are_beside_their_file() {
-        let base = Base { directory: "/srv/shop".into(), home: Some("/root".into()) };
+        let base = PathBase { directory: "/srv/shop".into(), home: Some("/root".into()) };
         for (path, expected) in [
             (".", "/srv/shop"),
             ("./a/../b", "/srv/shop/b"),

@@ -57,7 +57,7 @@ pub enum Source {
 }
 
 /// Inputs other than the files.
-pub(crate) struct Context<'a> {
+pub(crate) struct LoadContext<'a> {
     pub(crate) request: &'a Request<'a>,
     pub(crate) name: String,
     /// As the variables have it.
@@ -66,19 +66,19 @@ pub(crate) struct Context<'a> {
 }
 
 impl Project {
-    pub(crate) fn new(tree: Node, context: Context<'_>, warnings: &mut Vec<Warning>) -> Result<Self> {
-        let Context { request, name, usual_name, environment } = context;
+    pub(crate) fn new(tree: Node, context: LoadContext<'_>, warnings: &mut Vec<Warning>) -> Result<Self> {
+        let LoadContext { request, name, usual_name, environment } = context;
         if !request.is_raw {
             crate::enums::check(&tree)?;
         }
-        let Model { name: said, services, networks, volumes, secrets, configs, models } = read::read(&tree)?;
+        let Model { name: said, services, networks, volumes, secrets, configs, models } = read::from_node(&tree)?;
         let usual_name = usual_name.into_iter().chain([said]).find(|name| !name.is_empty());
-        let usual_name = usual_name.unwrap_or_else(|| name_of(&request.directory));
+        let usual_name = usual_name.unwrap_or_else(|| name_from_directory(&request.directory));
         let profiles: Vec<&str> = match request.profiles.as_slice() {
             [] => environment.get(PROFILES).map(|list| list.split(',').map(str::trim).collect()).unwrap_or_default(),
             named => named.iter().map(String::as_str).collect(),
         };
-        let named = with_their_like(&services, &request.services);
+        let named = with_same_profile_dependencies(&services, &request.services);
         let is_active = |name: &String, service: &Service| {
             let asked = |profile: &String| profiles.iter().any(|wanted| wanted == profile || *wanted == "*");
             service.profiles.is_empty() || named.contains(name) || service.profiles.iter().any(asked)
@@ -103,14 +103,14 @@ impl Project {
         };
         let words = "models are not supported: run one as a service";
         if let Some(model) = models.keys().next() {
-            return Err(project.refused(&["models", model], words));
+            return Err(project.key_error(&["models", model], words));
         }
         if let Some((name, _)) = project.services.iter().find(|(_, service)| !service.models.is_empty()) {
-            return Err(project.refused(&["services", name, "models"], words));
+            return Err(project.key_error(&["services", name, "models"], words));
         }
-        project.complete_services(request, warnings)?;
+        project.apply_service_defaults(request, warnings)?;
         project.name_resources();
-        project.check(warnings)?;
+        project.validate(warnings)?;
         Ok(project)
     }
 
@@ -118,15 +118,21 @@ impl Project {
     pub fn place(&self, path: &[&str]) -> Option<&Place> {
         match path {
             ["services", name, rest @ ..] if !rest.is_empty() => {
-                service_entries(&self.tree).get(*self.positions.get(*name)?)?.value.place_of(rest)
+                service_entries(&self.tree).get(*self.positions.get(*name)?)?.value.position_of(rest)
             }
-            _ => self.tree.place_of(path),
+            _ => self.tree.position_of(path),
         }
     }
 
     /// An error about the key at `path`.
+    pub fn key_error(&self, path: &[&str], words: impl std::fmt::Display) -> Error {
+        with_key_position(&self.tree, Error::new(format!("{}: {words}", path.join("."))), path)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `key_error`")]
     pub fn refused(&self, path: &[&str], words: impl std::fmt::Display) -> Error {
-        located(&self.tree, Error::new(format!("{}: {words}", path.join("."))), path)
+        self.key_error(path, words)
     }
 
     /// A warning about the key at `path`.
@@ -137,7 +143,7 @@ impl Project {
     /// The services' names, those first on which others depend.
     pub fn ordered(&self) -> Vec<&str> {
         // Cycles were rejected when the project was loaded.
-        order::sorted(&self.needs()).unwrap_or_default()
+        order::topological_sort(&self.dependency_graph()).unwrap_or_default()
     }
 
     /// The services that are named and those on which they depend, all of them for no name, in their order.
@@ -182,9 +188,9 @@ impl Project {
             (Blob { content: Some(text), .. }, _) => Ok(Source::Text(text.clone())),
             (_, Some(name)) => match self.environment.get(name) {
                 Some(value) => Ok(Source::Text(value.clone())),
-                None => Err(self.refused(&[kind, key], format!("environment variable {name:?} is not set"))),
+                None => Err(self.key_error(&[kind, key], format!("environment variable {name:?} is not set"))),
             },
-            _ => Err(self.refused(&[kind, key], "one of file, environment, content or external must be set")),
+            _ => Err(self.key_error(&[kind, key], "one of file, environment, content or external must be set")),
         }
     }
 
@@ -193,7 +199,7 @@ impl Project {
     /// # Errors
     /// It cannot be written as YAML.
     pub fn to_yaml(&self) -> Result<String> {
-        output::yaml(&self.whole()?)
+        output::to_yaml(&self.to_document()?)
     }
 
     /// The same as JSON.
@@ -201,33 +207,33 @@ impl Project {
     /// # Errors
     /// It cannot be written as JSON.
     pub fn to_json(&self) -> Result<String> {
-        Ok(format!("{:#}\n", self.whole()?))
+        Ok(format!("{:#}\n", self.to_document()?))
     }
 
     /// The project as a document that loads as the same project.
-    fn whole(&self) -> Result<serde_json::Value> {
-        let mut whole = output::whole(self, &self.tree)?;
+    fn to_document(&self) -> Result<serde_json::Value> {
+        let mut whole = output::project_to_json(self, &self.tree)?;
         if !self.is_raw {
-            output::escape(&mut whole);
+            output::escape_dollars(&mut whole);
         }
         Ok(whole)
     }
 
-    fn needs(&self) -> BTreeMap<&str, Vec<&str>> {
+    fn dependency_graph(&self) -> BTreeMap<&str, Vec<&str>> {
         let all = self.services.iter();
         all.map(|(name, service)| (name.as_str(), service.depends_on.keys().map(String::as_str).collect())).collect()
     }
 
-    fn complete_services(&mut self, request: &Request<'_>, warnings: &mut Vec<Warning>) -> Result<()> {
+    fn apply_service_defaults(&mut self, request: &Request<'_>, warnings: &mut Vec<Warning>) -> Result<()> {
         let mut uses_default = false;
         for (name, service) in &mut self.services {
-            depend_on_named(service);
+            add_implicit_dependencies(service);
             if service.networks.is_empty() && service.network_mode.is_none() {
                 service.networks.insert(DEFAULT_NETWORK.to_owned(), None);
             }
             uses_default |= service.networks.contains_key(DEFAULT_NETWORK);
-            complete_variables(service, &self.environment, request, warnings)
-                .map_err(|error| located(&self.tree, error, &["services", name, "env_file"]))?;
+            resolve_service_variables(service, &self.environment, request, warnings)
+                .map_err(|error| with_key_position(&self.tree, error, &["services", name, "env_file"]))?;
             if service.pull_policy.as_deref() == Some("if_not_present") {
                 service.pull_policy = Some("missing".to_owned());
             }
@@ -252,13 +258,13 @@ impl Project {
         blobs.for_each(|(key, blob)| settle(key, &mut blob.name, blob.external));
     }
 
-    fn check(&mut self, warnings: &mut Vec<Warning>) -> Result<()> {
+    fn validate(&mut self, warnings: &mut Vec<Warning>) -> Result<()> {
         let known: BTreeSet<String> = self.services.keys().cloned().collect();
         for service in self.services.values_mut() {
             service.depends_on.retain(|name, dependency| dependency.required || known.contains(name));
         }
         for (name, service) in &self.services {
-            self.check_service(name, service)?;
+            self.validate_service(name, service)?;
             if service.develop.is_some() {
                 warnings.push(
                     self.warning(
@@ -272,35 +278,35 @@ impl Project {
                 warnings.push(self.warning(&["services", name, "pull_refresh_after"], words));
             }
         }
-        match order::sorted(&self.needs()) {
+        match order::topological_sort(&self.dependency_graph()) {
             Ok(_) => Ok(()),
             Err(circle) => {
                 let path = ["services", circle.first().copied().unwrap_or_default(), "depends_on"];
-                Err(self.refused(&path, format!("dependency cycle detected: {}", circle.join(" -> "))))
+                Err(self.key_error(&path, format!("dependency cycle detected: {}", circle.join(" -> "))))
             }
         }
     }
 
-    fn check_service(&self, name: &str, service: &Service) -> Result<()> {
+    fn validate_service(&self, name: &str, service: &Service) -> Result<()> {
         let undefined = |key: &str, what: &str, other: &str| {
             let words = format!("service {name:?} refers to undefined {what} {other}: invalid compose project");
-            self.refused(&["services", name, key], words)
+            self.key_error(&["services", name, key], words)
         };
         if service.image.is_none() && service.build.is_none() && service.provider.is_none() {
             let words = "neither an image nor a build context is specified: invalid compose project";
-            return Err(self.refused(&["services", name], words));
+            return Err(self.key_error(&["services", name], words));
         }
         if let Err(words) = ImagePolicy::of(service) {
-            return Err(self.refused(&["services", name, "pull_policy"], words));
+            return Err(self.key_error(&["services", name, "pull_policy"], words));
         }
         if let Some(other) = service.depends_on.keys().find(|other| !self.services.contains_key(*other)) {
             let hint = if self.inactive.contains_key(other) { " (its profile is not active)" } else { "" };
             let words = format!("service {name:?} depends on undefined service {other}{hint}: invalid compose project");
-            return Err(self.refused(&["services", name, "depends_on"], words));
+            return Err(self.key_error(&["services", name, "depends_on"], words));
         }
         if service.network_mode.is_some() && !service.networks.is_empty() {
             let words = "network_mode and networks exclude each other: invalid compose project";
-            return Err(self.refused(&["services", name, "network_mode"], words));
+            return Err(self.key_error(&["services", name, "network_mode"], words));
         }
         if let Some(other) = service.networks.keys().find(|other| !self.networks.contains_key(*other)) {
             return Err(undefined("networks", "network", other));
@@ -323,13 +329,13 @@ impl Project {
 }
 
 /// The named services, plus their dependencies that share one of their profiles or have none.
-fn with_their_like(services: &BTreeMap<String, Service>, named: &[String]) -> BTreeSet<String> {
+fn with_same_profile_dependencies(services: &BTreeMap<String, Service>, named: &[String]) -> BTreeSet<String> {
     let profiles: Vec<&String> =
         named.iter().filter_map(|name| services.get(name)).flat_map(|it| &it.profiles).collect();
     let (mut found, mut left) = (BTreeSet::new(), named.to_vec());
     while let Some(name) = left.pop() {
         let Some(mut service) = services.get(&name).cloned().filter(|_| found.insert(name)) else { continue };
-        depend_on_named(&mut service);
+        add_implicit_dependencies(&mut service);
         let is_alike =
             |other: &Service| other.profiles.is_empty() || other.profiles.iter().any(|it| profiles.contains(&it));
         left.extend(service.depends_on.into_keys().filter(|other| services.get(other).is_some_and(is_alike)));
@@ -338,22 +344,28 @@ fn with_their_like(services: &BTreeMap<String, Service>, named: &[String]) -> BT
 }
 
 /// What a project is called after its directory.
-pub(crate) fn name_of(directory: &Path) -> String {
+pub(crate) fn name_from_directory(directory: &Path) -> String {
     normalised_name(&directory.file_name().unwrap_or_default().to_string_lossy())
 }
 
 /// Lower case, without the characters that a project name may not have.
 pub(crate) fn normalised_name(name: &str) -> String {
-    let name: String = name.to_lowercase().chars().filter(|character| is_of_names(*character)).collect();
+    let name: String = name.to_lowercase().chars().filter(|character| is_name_char(*character)).collect();
     name.trim_start_matches(['-', '_']).to_owned()
 }
 
 /// Whether a project can be called so on one machine.
-pub fn is_name(name: &str) -> bool {
-    name.chars().all(is_of_names) && !name.starts_with(['-', '_']) && !name.is_empty()
+pub fn is_valid_project_name(name: &str) -> bool {
+    name.chars().all(is_name_char) && !name.starts_with(['-', '_']) && !name.is_empty()
 }
 
-fn is_of_names(character: char) -> bool {
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `is_valid_project_name`")]
+pub fn is_name(name: &str) -> bool {
+    is_valid_project_name(name)
+}
+
+fn is_name_char(character: char) -> bool {
     character.is_ascii_lowercase() || character.is_ascii_digit() || matches!(character, '-' | '_')
 }
 
@@ -362,9 +374,9 @@ fn service_entries(tree: &Node) -> &[crate::node::Entry] {
     services.map_or(&[], |services| &services.0)
 }
 
-fn located(tree: &Node, error: Error, path: &[&str]) -> Error {
-    match tree.place_of(path) {
-        Some(place) => error.placed(place),
+fn with_key_position(tree: &Node, error: Error, path: &[&str]) -> Error {
+    match tree.position_of(path) {
+        Some(place) => error.or_position(place),
         None => error,
     }
 }
@@ -375,7 +387,7 @@ pub fn restarts_with(service: &Service, other: &str) -> bool {
 }
 
 /// Adds a dependency on each service that this one links to, or shares a namespace or volumes with.
-fn depend_on_named(service: &mut Service) {
+fn add_implicit_dependencies(service: &mut Service) {
     let modes = [&service.network_mode, &service.ipc, &service.pid, &service.uts, &service.cgroup];
     let shared = modes.into_iter().flatten().filter_map(|mode| mode.strip_prefix("service:"));
     let from = service.volumes_from.iter().filter(|from| !from.starts_with("container:")).map(String::as_str);
@@ -388,7 +400,7 @@ fn depend_on_named(service: &mut Service) {
 }
 
 /// Merges `env_file` variables under the service's own. A variable without a value takes the caller's.
-fn complete_variables(
+fn resolve_service_variables(
     service: &mut Service,
     environment: &Environment,
     request: &Request<'_>,
@@ -400,16 +412,16 @@ fn complete_variables(
         if !file.required && (request.read)(path).is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
             continue;
         }
-        let text = load::read(request, path)?;
+        let text = load::read_file(request, path)?;
         // Values in the file may refer to the project's variables, or else to the service's.
         let own = service.environment.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?)));
         let known: Environment = own.chain(environment.clone()).collect();
         match file.format.as_deref() {
-            Some("raw") => found.extend(dotenv::read_raw(&file.path, &text, environment)?),
+            Some("raw") => found.extend(dotenv::parse_raw_env_file(&file.path, &text, environment)?),
             Some(format) => {
                 return Err(Error::new(format!("unsupported env_file format {format:?}: only raw is supported")));
             }
-            None => dotenv::read(&file.path, &text, &known, &mut found, warnings)?,
+            None => dotenv::parse_env_file(&file.path, &text, &known, &mut found, warnings)?,
         }
     }
     let mut variables: BTreeMap<_, _> = found.into_iter().map(|(name, value)| (name, Some(value))).collect();
@@ -420,7 +432,13 @@ fn complete_variables(
     service.environment = variables;
     let mut labels = BTreeMap::new();
     for path in std::mem::take(&mut service.label_file) {
-        dotenv::read(&path, &load::read(request, Path::new(&path))?, environment, &mut labels, warnings)?;
+        dotenv::parse_env_file(
+            &path,
+            &load::read_file(request, Path::new(&path))?,
+            environment,
+            &mut labels,
+            warnings,
+        )?;
     }
     labels.append(&mut service.labels);
     service.labels = labels;

@@ -30,7 +30,7 @@ impl ImagePolicy {
         match (service.pull_policy.as_deref(), service.pull_refresh_after.as_deref()) {
             (None | Some(""), _) => Ok(None),
             (Some("refresh"), None) => Err("refresh needs pull_refresh_after, which says how often".to_owned()),
-            (Some("refresh"), Some(text)) => match span(text) {
+            (Some("refresh"), Some(text)) => match parse_refresh_interval(text) {
                 Some(age) => Ok(Some(Self::After(age))),
                 None => Err(format!("pull_refresh_after {text:?} is not a duration such as 12h or 1w2d")),
             },
@@ -43,7 +43,7 @@ impl ImagePolicy {
     /// # Errors
     /// The value is not a known policy.
     pub fn read(word: &str) -> Result<Self, String> {
-        let every = |text: &str| text.strip_prefix("every_").and_then(span);
+        let every = |text: &str| text.strip_prefix("every_").and_then(parse_refresh_interval);
         match word {
             "always" => Ok(Self::Always),
             "missing" | "if_not_present" => Ok(Self::Missing),
@@ -62,7 +62,7 @@ impl ImagePolicy {
 }
 
 /// `1w2d`: Go's durations know neither weeks nor days.
-fn span(text: &str) -> Option<Duration> {
+fn parse_refresh_interval(text: &str) -> Option<Duration> {
     let (mut seconds, mut rest) = (0_u64, text);
     while !rest.is_empty() {
         let (number, after) = rest.split_at(rest.find(|character: char| !character.is_ascii_digit())?);

@@ -12,12 +12,12 @@ use crate::node::{Entry, Node, Value};
 ///
 /// # Errors
 /// The node has the wrong type or an unknown key.
-pub(crate) fn read<'de, T: serde::Deserialize<'de>>(node: &'de Node) -> Result<T> {
-    T::deserialize(node).map_err(|error| error.placed(&node.place))
+pub(crate) fn from_node<'de, T: serde::Deserialize<'de>>(node: &'de Node) -> Result<T> {
+    T::deserialize(node).map_err(|error| error.or_position(&node.place))
 }
 
 /// Go's words for yes and no, and YAML's.
-pub(crate) fn boolean(text: &str) -> Option<bool> {
+pub(crate) fn parse_bool(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "1" | "t" | "true" | "y" | "yes" | "on" => Some(true),
         "0" | "f" | "false" | "n" | "no" | "off" => Some(false),
@@ -26,7 +26,7 @@ pub(crate) fn boolean(text: &str) -> Option<bool> {
 }
 
 fn word(node: &Node) -> Result<&str> {
-    node.as_text().ok_or_else(|| node.not("a text"))
+    node.as_text().ok_or_else(|| node.type_error("a text"))
 }
 
 macro_rules! numbers {
@@ -67,7 +67,7 @@ impl<'de> Deserializer<'de> for &'de Node {
 
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         let text = word(self)?;
-        match boolean(text) {
+        match parse_bool(text) {
             Some(answer) => visitor.visit_bool(answer),
             None => Err(Error::at(&self.place, format!("{text:?} is neither true nor false"))),
         }
@@ -112,12 +112,12 @@ impl<'de> Deserializer<'de> for &'de Node {
         match &self.value {
             Value::Null => visitor.visit_seq(Items { left: &[], number: 0 }),
             Value::List(list) => visitor.visit_seq(Items { left: list, number: 0 }),
-            _ => Err(self.not("a list")),
+            _ => Err(self.type_error("a list")),
         }
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        visitor.visit_map(Entries { left: entries(self)?, current: None, is_open: false })
+        visitor.visit_map(Entries { left: map_entries(self)?, current: None, is_open: false })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -126,7 +126,7 @@ impl<'de> Deserializer<'de> for &'de Node {
         _: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value> {
-        visitor.visit_map(Entries { left: entries(self)?, current: None, is_open: true })
+        visitor.visit_map(Entries { left: map_entries(self)?, current: None, is_open: true })
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -160,17 +160,18 @@ impl<'de> SeqAccess<'de> for Items<'de> {
         let Some((first, rest)) = self.left.split_first() else { return Ok(None) };
         let number = self.number;
         (self.left, self.number) = (rest, number + 1);
-        let read = seed.deserialize(first).map_err(|error| error.placed(&first.place).below(&number.to_string()));
+        let read =
+            seed.deserialize(first).map_err(|error| error.or_position(&first.place).under_key(&number.to_string()));
         read.map(Some)
     }
 }
 
 /// The entries of a mapping. Null counts as empty.
-fn entries(node: &Node) -> Result<&[Entry]> {
+fn map_entries(node: &Node) -> Result<&[Entry]> {
     match &node.value {
         Value::Null => Ok(&[]),
         Value::Map(map) => Ok(&map.0),
-        _ => Err(node.not("a mapping")),
+        _ => Err(node.type_error("a mapping")),
     }
 }
 
@@ -192,11 +193,11 @@ impl<'de> MapAccess<'de> for Entries<'de> {
         let Some((first, rest)) = self.left.split_first() else { return Ok(None) };
         (self.left, self.current) = (rest, Some(first));
         let key: StrDeserializer<'_, Error> = first.key.as_str().into_deserializer();
-        seed.deserialize(key).map(Some).map_err(|error| error.placed(&first.place))
+        seed.deserialize(key).map(Some).map_err(|error| error.or_position(&first.place))
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value> {
         let Some(entry) = self.current.take() else { return Err(Error::custom("a value without a key")) };
-        seed.deserialize(&entry.value).map_err(|error| error.placed(&entry.value.place).below(&entry.key))
+        seed.deserialize(&entry.value).map_err(|error| error.or_position(&entry.value.place).under_key(&entry.key))
     }
 }

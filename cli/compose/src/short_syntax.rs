@@ -9,7 +9,7 @@ use crate::node::{Map, Node, Value};
 ///
 /// # Errors
 /// The port specification is invalid.
-pub(crate) fn ports(place: &Place, text: &str) -> Result<Vec<Node>> {
+pub(crate) fn expand_ports(place: &Place, text: &str) -> Result<Vec<Node>> {
     let invalid = |what: &str| Error::at(place, format!("invalid port {text:?}: {what}"));
     let (ports, protocol) = split_protocol(text);
     let protocol = protocol.to_ascii_lowercase();
@@ -24,16 +24,16 @@ pub(crate) fn ports(place: &Place, text: &str) -> Result<Vec<Node>> {
             ("published", published.as_str()),
             ("protocol", protocol.as_str()),
         ];
-        Node::texts(place, fields)
+        Node::string_map(place, fields)
     };
-    Ok(paired(published, target, invalid)?.into_iter().map(port).collect())
+    Ok(pair_ports(published, target, invalid)?.into_iter().map(port).collect())
 }
 
 /// A port in the long syntax whose `target` is a range: one like it for each.
 ///
 /// # Errors
 /// The range is invalid.
-pub(crate) fn port_range(long: &Node) -> Result<Vec<Node>> {
+pub(crate) fn expand_port_range(long: &Node) -> Result<Vec<Node>> {
     let invalid = |what: &str| Error::at(&long.place, format!("invalid range of ports: {what}"));
     let port = |(published, target): (String, String)| {
         let mut port = long.clone();
@@ -45,11 +45,11 @@ pub(crate) fn port_range(long: &Node) -> Result<Vec<Node>> {
         }
         port
     };
-    Ok(paired(long.text_of("published"), long.text_of("target"), invalid)?.into_iter().map(port).collect())
+    Ok(pair_ports(long.text_of("published"), long.text_of("target"), invalid)?.into_iter().map(port).collect())
 }
 
 /// Pairs of published port and container port.
-fn paired(published: &str, target: &str, invalid: impl Fn(&str) -> Error) -> Result<Vec<(String, String)>> {
+fn pair_ports(published: &str, target: &str, invalid: impl Fn(&str) -> Error) -> Result<Vec<(String, String)>> {
     let (first, last) = parse_range(target)
         .filter(|(first, _)| *first > 0)
         .ok_or_else(|| invalid(&format!("{target:?} is neither a port of the container nor a range of them")))?;
@@ -74,7 +74,7 @@ fn paired(published: &str, target: &str, invalid: impl Fn(&str) -> Error) -> Res
 ///
 /// # Errors
 /// It has no target, or too many parts.
-pub(crate) fn volume(place: &Place, text: &str) -> Result<Node> {
+pub(crate) fn expand_volume(place: &Place, text: &str) -> Result<Node> {
     let invalid = |why: &str| Error::at(place, format!("invalid spec: {text}: {why}"));
     let parts: Vec<&str> = text.split(':').collect();
     if parts.iter().any(|part| part.is_empty()) {
@@ -102,14 +102,14 @@ pub(crate) fn volume(place: &Place, text: &str) -> Result<Node> {
         }
     }
     let mut mount =
-        Node::texts(place, [("type", kind), ("source", source), ("target", target), ("read_only", read_only)]);
+        Node::string_map(place, [("type", kind), ("source", source), ("target", target), ("read_only", read_only)]);
     if let Some(fields) = mount.as_map_mut() {
         if is_path {
             let mut options = Map::default();
             bind.into_iter().for_each(|(key, value)| options.set(key, Node::text(place, value)));
             fields.set("bind", Node::new(place, Value::Map(options)));
         } else if !no_copy.is_empty() {
-            fields.set("volume", Node::texts(place, [("nocopy", no_copy)]));
+            fields.set("volume", Node::string_map(place, [("nocopy", no_copy)]));
         }
     }
     Ok(mount)
@@ -133,7 +133,7 @@ pub(crate) fn unknown_volume_options(document: &Node) -> Vec<Warning> {
 }
 
 /// `SOURCE[:TARGET[:PERMISSIONS]]`, or the name of a device of the Container Device Interface.
-pub(crate) fn device(place: &Place, text: &str) -> Node {
+pub(crate) fn expand_device(place: &Place, text: &str) -> Node {
     let mut parts = text.splitn(3, ':');
     let source = parts.next().unwrap_or_default();
     let (target, permissions) = (parts.next().unwrap_or(source), parts.next().unwrap_or_default());
@@ -142,7 +142,7 @@ pub(crate) fn device(place: &Place, text: &str) -> Node {
         true => (source, target),
         false => (target, permissions),
     };
-    Node::texts(place, [("source", source), ("target", target), ("permissions", permissions)])
+    Node::string_map(place, [("source", source), ("target", target), ("permissions", permissions)])
 }
 
 fn is_permissions(text: &str) -> bool {

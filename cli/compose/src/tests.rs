@@ -299,7 +299,7 @@ fn a_project_is_called_as_its_file_or_directory_says() {
     let files = [("/p/compose.yaml", text), ("/p/.env", "COMPOSE_PROJECT_NAME=other\n")];
     let stack = loaded(&files, |request| request.name = Some("mine".to_owned())).unwrap().project;
     assert_eq!((stack.name.as_str(), stack.usual_name.as_str()), ("mine", "other"));
-    assert_eq!(crate::project::name_of(Path::new("/srv/My Shop.2")), "myshop2");
+    assert_eq!(crate::project::name_from_directory(Path::new("/srv/My Shop.2")), "myshop2");
 }
 
 #[test]

@@ -49,16 +49,16 @@ amounts! {
         "-1" => Ok(-1),
         text => human::parse_binary_size(text).map_err(|error| error.to_string()),
     },
-    Nanoseconds: nanoseconds,
+    Nanoseconds: parse_duration_nanos,
     Microseconds: |text| text.parse::<i64>().or_else(|_| {
         duration::parse_nanoseconds(text).map(|time| time / 1_000).map_err(|error| error.to_string())
     }),
     Cpus: |text| limits::parse_cpus(text).map_err(|error| error.to_string()),
-    FileMode: |text| file_mode(text).ok_or_else(|| format!("{text:?} is not an octal mode")),
+    FileMode: |text| parse_file_mode(text).ok_or_else(|| format!("{text:?} is not an octal mode")),
 }
 
 /// Go's durations, which in Compose may begin with weeks and days: `1w2d3h`.
-fn nanoseconds(text: &str) -> Result<i64, String> {
+fn parse_duration_nanos(text: &str) -> Result<i64, String> {
     let (mut total, mut rest) = (0_i64, text);
     for (unit, hours) in [('w', 7 * 24), ('d', 24)] {
         if let Some((count, after)) = rest.split_once(unit)
@@ -77,7 +77,7 @@ fn nanoseconds(text: &str) -> Result<i64, String> {
 
 /// Users write `555` for what `docker stack config` prints as `365`. Without a leading zero, a mode is octal if that
 /// lets the owner read and gives others no more than the owner.
-fn file_mode(text: &str) -> Option<u32> {
+fn parse_file_mode(text: &str) -> Option<u32> {
     let octal = u32::from_str_radix(text.trim_start_matches("0o"), 8).ok();
     if text.starts_with('0') {
         return octal;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use saphyr_parser::{Event, Parser, ScalarStyle, Span, StrInput, Tag};
 
 use crate::location::{Error, Place, Result};
-use crate::node::{Entry, Extent, Map, Mark, Node, Value};
+use crate::node::{Entry, Map, MergeMark, Node, TreeSize, Value};
 use crate::text;
 
 /// How deep values may be within others.
@@ -25,10 +25,10 @@ const MERGE: &str = "<<";
 ///
 /// # Errors
 /// It is not YAML, or larger than any project.
-pub(crate) fn read(file: &Arc<str>, text: &str) -> Result<Vec<Node>> {
-    let text = indented(text.strip_prefix('\u{feff}').unwrap_or(text));
+pub(crate) fn parse_documents(file: &Arc<str>, text: &str) -> Result<Vec<Node>> {
+    let text = repair_indentation(text.strip_prefix('\u{feff}').unwrap_or(text));
     let mut reader =
-        Reader { parser: Parser::new_from_str(&text), file, anchors: BTreeMap::new(), size: Extent::default() };
+        Reader { parser: Parser::new_from_str(&text), file, anchors: BTreeMap::new(), size: TreeSize::default() };
     reader.documents().map_err(|error| {
         // Text that was copied from a web page.
         match text.lines().position(|line| line.trim_start_matches(' ').starts_with('\u{a0}')) {
@@ -42,7 +42,7 @@ pub(crate) fn read(file: &Arc<str>, text: &str) -> Result<Vec<Node>> {
 }
 
 /// Inserts what YAML 1.2 requires and Go's parser does not: a blank before a comment, quotes around a lone `-` in brackets.
-fn repaired(text: &str, problem: &str, line: usize, column: usize) -> Option<String> {
+fn repair_syntax(text: &str, problem: &str, line: usize, column: usize) -> Option<String> {
     let start: usize = text.split_inclusive('\n').take(line).map(str::len).sum();
     let (before, rest) = text.split_at(start + text[start..].char_indices().nth(column)?.0);
     if problem.starts_with("comments must be separated") && rest.starts_with('#') {
@@ -54,7 +54,7 @@ fn repaired(text: &str, problem: &str, line: usize, column: usize) -> Option<Str
 
 /// Adds the indentation that YAML requires inside brackets and quotes. It has no meaning there, and Docker does not
 /// require it.
-fn indented(text: &str) -> String {
+fn repair_indentation(text: &str) -> String {
     let mut text = text.to_owned();
     // To the parser a carriage return alone ends a line, too: its numbers would be those of other lines.
     if text.split('\r').skip(1).any(|rest| !rest.starts_with('\n')) {
@@ -65,7 +65,7 @@ fn indented(text: &str) -> String {
         read += text.len();
         let Some(error) = Parser::new_from_str(&text).find_map(|event| event.err()) else { break };
         let (line, column) = (error.marker().line().saturating_sub(1), error.marker().col());
-        if let Some(repaired) = repaired(&text, error.info(), line, column) {
+        if let Some(repaired) = repair_syntax(&text, error.info(), line, column) {
             text = repaired;
             continue;
         }
@@ -108,7 +108,7 @@ struct Reader<'a> {
     parser: Parser<'a, StrInput<'a>>,
     file: &'a Arc<str>,
     anchors: BTreeMap<usize, Node>,
-    size: Extent,
+    size: TreeSize,
 }
 
 impl<'a> Reader<'a> {
@@ -116,17 +116,19 @@ impl<'a> Reader<'a> {
     fn documents(&mut self) -> Result<Vec<Node>> {
         let mut documents = Vec::new();
         loop {
-            match self.event()?.0 {
+            match self.next_event()?.0 {
                 Event::StreamEnd => return Ok(documents),
-                Event::DocumentStart(_) => documents.extend(Some(self.node(0)?).filter(|it| it.value != Value::Null)),
+                Event::DocumentStart(_) => {
+                    documents.extend(Some(self.read_node(0)?).filter(|it| it.value != Value::Null))
+                }
                 _ => {}
             }
         }
     }
 
-    fn event(&mut self) -> Result<(Event<'a>, Place)> {
+    fn next_event(&mut self) -> Result<(Event<'a>, Place)> {
         match self.parser.next_event() {
-            Some(Ok((event, span))) => Ok((event, self.place(span))),
+            Some(Ok((event, span))) => Ok((event, self.position_of_span(span))),
             Some(Err(error)) => {
                 let place = Place { file: Arc::clone(self.file), line: error.marker().line() };
                 Err(Error::at(&place, format!("yaml: {}", error.info())))
@@ -135,81 +137,81 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn place(&self, span: Span) -> Place {
+    fn position_of_span(&self, span: Span) -> Place {
         Place { file: Arc::clone(self.file), line: span.start.line() }
     }
 
-    fn node(&mut self, depth: usize) -> Result<Node> {
-        let (event, place) = self.event()?;
-        self.node_of(event, place, depth)
+    fn read_node(&mut self, depth: usize) -> Result<Node> {
+        let (event, place) = self.next_event()?;
+        self.node_from_event(event, place, depth)
     }
 
-    fn node_of(&mut self, event: Event<'a>, place: Place, depth: usize) -> Result<Node> {
+    fn node_from_event(&mut self, event: Event<'a>, place: Place, depth: usize) -> Result<Node> {
         let bytes = match &event {
             Event::Scalar(text, ..) => {
-                text::check(text).map(|()| text.len()).map_err(|words| Error::at(&place, words))?
+                text::check_decoded(text).map(|()| text.len()).map_err(|words| Error::at(&place, words))?
             }
             _ => 0,
         };
-        self.count(Extent { values: 1, bytes, depth }, &place)?;
+        self.charge_size(TreeSize { values: 1, bytes, depth }, &place)?;
         let (anchor, tag, value) = match event {
-            Event::Alias(anchor) => return self.alias(anchor, depth, &place),
+            Event::Alias(anchor) => return self.resolve_alias(anchor, depth, &place),
             Event::Scalar(text, style, anchor, tag) => {
                 let is_text = tag.as_deref().is_some_and(|tag| tag.is_yaml_core_schema() && tag.suffix == "str");
                 let is_null = style == ScalarStyle::Plain && !is_text && is_null(&text);
                 let value = if is_null { Value::Null } else { Value::Text(text.into_owned()) };
                 (anchor, tag, value)
             }
-            Event::SequenceStart(anchor, tag) => (anchor, tag, Value::List(self.list(depth + 1)?)),
-            Event::MappingStart(anchor, tag) => (anchor, tag, Value::Map(self.map(depth + 1)?)),
+            Event::SequenceStart(anchor, tag) => (anchor, tag, Value::List(self.read_list(depth + 1)?)),
+            Event::MappingStart(anchor, tag) => (anchor, tag, Value::Map(self.read_map(depth + 1)?)),
             _ => return Err(Error::at(&place, "yaml: a value is missing")),
         };
-        let node = Node { value, place, mark: mark(tag.as_deref()) };
+        let node = Node { value, place, mark: merge_mark_of_tag(tag.as_deref()) };
         if anchor > 0 {
             self.anchors.insert(anchor, node.clone());
         }
         Ok(node)
     }
 
-    fn alias(&mut self, anchor: usize, depth: usize, place: &Place) -> Result<Node> {
-        let Some(extent) = self.anchors.get(&anchor).map(Node::extent) else {
+    fn resolve_alias(&mut self, anchor: usize, depth: usize, place: &Place) -> Result<Node> {
+        let Some(extent) = self.anchors.get(&anchor).map(Node::tree_size) else {
             return Err(Error::at(place, "yaml: an alias refers to a node that contains it"));
         };
-        self.count(Extent { depth: depth + extent.depth, ..extent }, place)?;
+        self.charge_size(TreeSize { depth: depth + extent.depth, ..extent }, place)?;
         Ok(self.anchors.get(&anchor).cloned().unwrap_or_default())
     }
 
     /// Counts more values against the depth and size limits.
-    fn count(&mut self, more: Extent, place: &Place) -> Result<()> {
+    fn charge_size(&mut self, more: TreeSize, place: &Place) -> Result<()> {
         if more.depth > DEPTH_MAX {
             return Err(Error::at(place, format!("values are nested more than {DEPTH_MAX} deep")));
         }
         self.size.charge(more, place)
     }
 
-    fn list(&mut self, depth: usize) -> Result<Vec<Node>> {
+    fn read_list(&mut self, depth: usize) -> Result<Vec<Node>> {
         let mut list = Vec::new();
         loop {
-            match self.event()? {
+            match self.next_event()? {
                 (Event::SequenceEnd, _) => return Ok(list),
-                (event, place) => list.push(self.node_of(event, place, depth)?),
+                (event, place) => list.push(self.node_from_event(event, place, depth)?),
             }
         }
     }
 
-    fn map(&mut self, depth: usize) -> Result<Map> {
+    fn read_map(&mut self, depth: usize) -> Result<Map> {
         let (mut map, mut inherited, mut lines) = (Map::default(), Vec::new(), BTreeMap::new());
         loop {
-            let (key, place) = match self.event()? {
+            let (key, place) = match self.next_event()? {
                 (Event::MappingEnd, _) => break,
                 // As text, also where a value would be null.
                 (Event::Scalar(key, _, 0, _), place) if is_null(&key) => (key.into_owned(), place),
-                (event, place) => match self.node_of(event, place.clone(), depth)?.value {
+                (event, place) => match self.node_from_event(event, place.clone(), depth)?.value {
                     Value::Text(key) => (key, place),
                     _ => return Err(Error::at(&place, "yaml: a key must be text, not a list or a mapping")),
                 },
             };
-            let value = self.node(depth)?;
+            let value = self.read_node(depth)?;
             if key == MERGE {
                 inherited.push(value);
                 continue;
@@ -220,13 +222,13 @@ impl<'a> Reader<'a> {
             }
             map.0.push(Entry { key, place, value });
         }
-        inherited.into_iter().try_for_each(|value| inherit(&mut map, value))?;
+        inherited.into_iter().try_for_each(|value| apply_merge_key(&mut map, value))?;
         Ok(map)
     }
 }
 
 /// Adds what a merge key stands for; what the map says itself comes first.
-fn inherit(map: &mut Map, from: Node) -> Result<()> {
+fn apply_merge_key(map: &mut Map, from: Node) -> Result<()> {
     match from.value {
         Value::Map(other) => {
             for entry in other.0 {
@@ -236,8 +238,8 @@ fn inherit(map: &mut Map, from: Node) -> Result<()> {
             }
             Ok(())
         }
-        Value::List(list) => list.into_iter().try_for_each(|one| inherit(map, one)),
-        _ => Err(from.not("a mapping, or a list of them")),
+        Value::List(list) => list.into_iter().try_for_each(|one| apply_merge_key(map, one)),
+        _ => Err(from.type_error("a mapping, or a list of them")),
     }
 }
 
@@ -245,11 +247,11 @@ fn is_null(text: &str) -> bool {
     matches!(text, "" | "~" | "null" | "Null" | "NULL")
 }
 
-fn mark(tag: Option<&Tag>) -> Mark {
+fn merge_mark_of_tag(tag: Option<&Tag>) -> MergeMark {
     match tag.map(|tag| (tag.handle.as_str(), tag.suffix.as_str())) {
-        Some(("!", "reset")) => Mark::Reset,
-        Some(("!", "override")) => Mark::Override,
-        _ => Mark::None,
+        Some(("!", "reset")) => MergeMark::Reset,
+        Some(("!", "override")) => MergeMark::Override,
+        _ => MergeMark::None,
     }
 }
 
@@ -261,7 +263,7 @@ mod tests {
     fn indenting_is_bounded() {
         let indents = |comment: &str| {
             let text = format!("a:\n  b: \"x\ny\"\n  c: \"x\ny\"\n#{comment}\n");
-            (indented(&text).len() - text.len()) / INDENT.len()
+            (repair_indentation(&text).len() - text.len()) / INDENT.len()
         };
         assert_eq!(indents(""), 2);
         assert_eq!(indents(&"x".repeat(REREAD_MAX / 2)), 1, "so much is read only once");

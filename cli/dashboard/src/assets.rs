@@ -40,12 +40,12 @@ fn find(path: &str) -> Option<&'static Asset> {
 }
 
 /// Whether there is a file at this address.
-pub(crate) fn has(path: &str) -> bool {
+pub(crate) fn is_asset_path(path: &str) -> bool {
     find(path).is_some()
 }
 
 /// The file that is asked for.
-pub(crate) async fn asset(address: Uri) -> Response {
+pub(crate) async fn serve_asset(address: Uri) -> Response {
     match find(address.path()) {
         Some((_, kind, content)) => {
             ([(header::CONTENT_TYPE, HeaderValue::from_static(kind))], *content).into_response()

@@ -50,7 +50,7 @@ impl Certificate {
     ///
     /// # Errors
     /// The names are not valid in a certificate.
-    pub fn made_for(names: Vec<String>) -> Result<Self, CertificateError> {
+    pub fn self_signed(names: Vec<String>) -> Result<Self, CertificateError> {
         let said = names.join(", ");
         let made = rcgen::generate_simple_self_signed(names).map_err(|source| CertificateError::Make(said, source))?;
         let digits = digest(&SHA256, made.cert.der());
@@ -62,6 +62,12 @@ impl Certificate {
         };
         Ok(Self { identity, fingerprint: Some(digits.join(":")) })
     }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `self_signed`")]
+    pub fn made_for(names: Vec<String>) -> Result<Self, CertificateError> {
+        Self::self_signed(names)
+    }
 }
 
 #[cfg(test)]
@@ -71,7 +77,7 @@ mod tests {
 
     #[test]
     fn a_certificate_that_vouches_for_itself_has_a_fingerprint_to_be_compared() {
-        let made = Certificate::made_for(vec!["node1".to_owned(), "10.0.0.1".to_owned()]).unwrap();
+        let made = Certificate::self_signed(vec!["node1".to_owned(), "10.0.0.1".to_owned()]).unwrap();
         let fingerprint = made.fingerprint.unwrap();
         assert_eq!((fingerprint.len(), fingerprint.split(':').count()), (95, 32));
         assert!(made.identity.certificate.starts_with(b"-----BEGIN CERTIFICATE-----"));

@@ -18,46 +18,46 @@ use skep_image::PullOptions;
 use tokio::runtime::Handle;
 
 use crate::failure::Result;
-use crate::{Served, shell};
+use crate::{AppState, shell};
 
-const REFUSED: &str = "this dashboard only shows the swarm: start it with --allow-changes to change it";
+const READ_ONLY_MESSAGE: &str = "this dashboard only shows the swarm: start it with --allow-changes to change it";
 
-pub(crate) fn routes(may_change: bool) -> Router<Served> {
+pub(crate) fn routes(may_change: bool) -> Router<AppState> {
     Router::new()
         .route("/services/{id}/scale", post(scale))
         .route("/services/{id}/step", post(step))
         .route("/services/{id}/restart", post(restart))
         .route("/nodes/{id}/availability", post(availability))
         .route("/tasks/{id}/shell", get(shell::shell))
-        .route_layer(from_fn_with_state(may_change, with_leave))
+        .route_layer(from_fn_with_state(may_change, require_allow_changes))
 }
 
-async fn with_leave(State(may_change): State<bool>, request: Request, next: Next) -> Response {
+async fn require_allow_changes(State(may_change): State<bool>, request: Request, next: Next) -> Response {
     match may_change {
         true => next.run(request).await,
-        false => (StatusCode::FORBIDDEN, Json(json!({ "message": REFUSED }))).into_response(),
+        false => (StatusCode::FORBIDDEN, Json(json!({ "message": READ_ONLY_MESSAGE }))).into_response(),
     }
 }
 
 #[derive(Deserialize)]
-struct Scale {
+struct ScaleRequest {
     replicas: u64,
 }
 
-async fn scale(State(served): State<Served>, Path(id): Path<String>, Json(asked): Json<Scale>) -> Result<()> {
-    edited(served.engine, async move |swarm| swarm.scale_service(&id, asked.replicas).await.map(drop)).await
+async fn scale(State(served): State<AppState>, Path(id): Path<String>, Json(asked): Json<ScaleRequest>) -> Result<()> {
+    run_service_edit(served.engine, async move |swarm| swarm.scale_service(&id, asked.replicas).await.map(drop)).await
 }
 
-async fn restart(State(served): State<Served>, Path(id): Path<String>) -> Result<()> {
+async fn restart(State(served): State<AppState>, Path(id): Path<String>) -> Result<()> {
     let edit = Edit { force: true, ..Edit::default() };
-    edited(served.engine, async move |swarm| {
+    run_service_edit(served.engine, async move |swarm| {
         swarm.edit_service(&id, &edit, || Ok(PullOptions::default()), Pinning::default()).await.map(drop)
     })
     .await
 }
 
 /// Runs a service edit on a blocking thread, because its future is not `Send`.
-async fn edited(
+async fn run_service_edit(
     engine: Engine,
     edit: impl AsyncFnOnce(Swarm) -> skep_engine::Result<()> + Send + 'static,
 ) -> Result<()> {
@@ -67,24 +67,24 @@ async fn edited(
 }
 
 #[derive(Deserialize)]
-struct Led {
+struct StepRequest {
     step: Step,
 }
 
-async fn step(State(served): State<Served>, Path(id): Path<String>, Json(asked): Json<Led>) -> Result<()> {
+async fn step(State(served): State<AppState>, Path(id): Path<String>, Json(asked): Json<StepRequest>) -> Result<()> {
     served.engine.swarm().await?.step_service(&id, asked.step).await?;
     Ok(())
 }
 
 #[derive(Deserialize)]
-struct Availability {
+struct AvailabilityRequest {
     availability: String,
 }
 
 async fn availability(
-    State(served): State<Served>,
+    State(served): State<AppState>,
     Path(id): Path<String>,
-    Json(asked): Json<Availability>,
+    Json(asked): Json<AvailabilityRequest>,
 ) -> Result<()> {
     let change = NodeChange { availability: Some(asked.availability), ..NodeChange::default() };
     change.check()?;

@@ -22,10 +22,10 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use crate::assets;
 
 /// The Content Security Policy: same-origin resources only.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+const CSP_HEADER: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
-const UNKNOWN: &str = "open the whole address that `skep dashboard` has printed, or send what stands behind token= in it as \
+const MISSING_TOKEN_MESSAGE: &str = "open the whole address that `skep dashboard` has printed, or send what stands behind token= in it as \
                        Authorization: Bearer TOKEN. Each start makes another token";
 
 /// What a visitor has to send with every request.
@@ -46,7 +46,7 @@ impl Token {
     }
 
     /// Compares in constant time.
-    fn is(&self, given: &str) -> bool {
+    fn matches_constant_time(&self, given: &str) -> bool {
         let differing = self.0.bytes().zip(given.bytes()).fold(0, |seen, (own, other)| black_box(seen | (own ^ other)));
         self.0.len() == given.len() && differing == 0
     }
@@ -79,7 +79,7 @@ impl Guard {
         Self { token }
     }
 
-    fn judge(&self, address: &Uri, headers: &HeaderMap) -> Verdict {
+    fn authorize(&self, address: &Uri, headers: &HeaderMap) -> Verdict {
         let text = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
         let host = text(header::HOST).unwrap_or_default();
         if let Some(origin) = text(header::ORIGIN)
@@ -88,7 +88,7 @@ impl Guard {
             return Verdict::Strange("cross-origin requests are not allowed");
         }
         let Some(token) = &self.token else {
-            return match is_own_machine(host) {
+            return match is_loopback_host(host) {
                 true => Verdict::Welcome,
                 false => Verdict::Strange(
                     "open the dashboard as localhost: other host names are rejected to prevent DNS \
@@ -101,7 +101,7 @@ impl Guard {
         let said = address.query().into_iter().flat_map(|query| query.split('&'));
         let mut shown = borne.into_iter().chain(said.filter_map(|said| said.strip_prefix("token=")));
         // The page's own files say nothing of the swarm.
-        match shown.any(|value| token.is(value)) || assets::has(address.path()) {
+        match shown.any(|value| token.matches_constant_time(value)) || assets::is_asset_path(address.path()) {
             true => Verdict::Welcome,
             false => Verdict::Unknown,
         }
@@ -109,7 +109,7 @@ impl Guard {
 }
 
 /// Whether a `Host` is the browser's own machine.
-fn is_own_machine(host: &str) -> bool {
+fn is_loopback_host(host: &str) -> bool {
     let port = host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
     let name = port.map_or(host, |(name, _)| name);
     ["localhost", "127.0.0.1", "[::1]"].iter().any(|own| name.eq_ignore_ascii_case(own))
@@ -117,13 +117,13 @@ fn is_own_machine(host: &str) -> bool {
 
 /// Lets a request pass, or answers it.
 pub(crate) async fn check(State(guard): State<Arc<Guard>>, request: Request, next: Next) -> Response {
-    let mut answer = match guard.judge(request.uri(), request.headers()) {
+    let mut answer = match guard.authorize(request.uri(), request.headers()) {
         Verdict::Welcome => next.run(request).await,
-        Verdict::Unknown => (StatusCode::UNAUTHORIZED, UNKNOWN).into_response(),
+        Verdict::Unknown => (StatusCode::UNAUTHORIZED, MISSING_TOKEN_MESSAGE).into_response(),
         Verdict::Strange(reason) => (StatusCode::FORBIDDEN, reason).into_response(),
     };
     for (name, value) in [
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_SECURITY_POLICY, CSP_HEADER),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "same-origin"),
         (header::CACHE_CONTROL, "no-cache"),
@@ -140,7 +140,7 @@ mod tests {
 
     fn judged(guard: &Guard, address: &'static str, headers: &[(HeaderName, &str)]) -> Verdict {
         let pairs = headers.iter().map(|(name, value)| (name.clone(), HeaderValue::try_from(*value).unwrap()));
-        guard.judge(&Uri::from_static(address), &pairs.collect())
+        guard.authorize(&Uri::from_static(address), &pairs.collect())
     }
 
     fn is_strange(verdict: &Verdict) -> bool {
@@ -157,7 +157,7 @@ mod tests {
         }
         for wrong in ["secreT", "secre", "secret1", ""] {
             let address = format!("/feed?token={wrong}").parse().unwrap();
-            assert_eq!(guard.judge(&address, &HeaderMap::new()), Verdict::Unknown, "{wrong}");
+            assert_eq!(guard.authorize(&address, &HeaderMap::new()), Verdict::Unknown, "{wrong}");
         }
         for unknown in ["/feed", "/feed?other=secret", "/nothing", "/main.js/"] {
             assert_eq!(asked(unknown), Verdict::Unknown, "{unknown}");

@@ -12,7 +12,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 use skep_engine::docker::event::Message;
 use skep_engine::error::chain_of;
-use skep_engine::events::{News as Happened, ReadEvents};
+use skep_engine::events::{EventItem as Happened, ReadEvents};
 use skep_engine::host::hostname;
 use skep_engine::swarm::usage::UsageOf;
 use skep_engine::{Engine, Error, ErrorKind, Result, VERSION};
@@ -20,23 +20,23 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, broadcast};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::event;
-use crate::snapshot::{About, News, Picture};
+use crate::snapshot::{About, Snapshot, SwarmUpdate};
+use crate::sse_event;
 
 /// How long changes are batched before they are sent to pages.
-const BEAT: Duration = Duration::from_millis(250);
+const BATCH_INTERVAL: Duration = Duration::from_millis(250);
 /// Updates queued for a slow page. A page that lags behind gets a full snapshot again.
-const WAITING_MAX: usize = 32;
+const BROADCAST_CAPACITY: usize = 32;
 /// How long the watch continues after the last page closes: usually it is being reloaded.
 const LINGER: Duration = Duration::from_secs(5);
 /// The delay before retrying when the managers do not respond.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Of what happened before, pages are shown this much.
-const PAST: SignedDuration = SignedDuration::from_hours(1);
+const EVENT_HISTORY: SignedDuration = SignedDuration::from_hours(1);
 
 pub(crate) struct Hub {
     engine: Engine,
-    picture: Mutex<Picture>,
+    picture: Mutex<Snapshot>,
     /// Sent under the snapshot's lock, so that a new subscriber misses nothing.
     news: broadcast::Sender<Bytes>,
     arrived: Notify,
@@ -45,35 +45,35 @@ pub(crate) struct Hub {
 impl Hub {
     pub(crate) fn new(engine: Engine, may_change: bool) -> Self {
         let about = About { manager: hostname(), version: VERSION, may_change };
-        let (news, _) = broadcast::channel(WAITING_MAX);
-        Self { engine, picture: Mutex::new(Picture::new(about)), news, arrived: Notify::new() }
+        let (news, _) = broadcast::channel(BROADCAST_CAPACITY);
+        Self { engine, picture: Mutex::new(Snapshot::new(about)), news, arrived: Notify::new() }
     }
 
     /// The event stream for one page. Dropping it unsubscribes.
-    pub(crate) fn visit(self: Arc<Self>) -> impl Stream<Item = Result<Bytes, Infallible>> + Send + 'static {
+    pub(crate) fn subscribe(self: Arc<Self>) -> impl Stream<Item = Result<Bytes, Infallible>> + Send + 'static {
         let (first, news) = {
-            let picture = self.picture();
-            (picture.whole(), self.news.subscribe())
+            let picture = self.lock_snapshot();
+            (picture.full_update(), self.news.subscribe())
         };
         self.arrived.notify_one();
         stream::unfold((self, first, news), async |(hub, first, mut news)| {
             let said = match first {
                 Some(first) => first,
-                None => hub.next(&mut news).await?,
+                None => hub.next_update(&mut news).await?,
             };
             Some((Ok(said), (hub, None, news)))
         })
     }
 
-    async fn next(&self, news: &mut broadcast::Receiver<Bytes>) -> Option<Bytes> {
+    async fn next_update(&self, news: &mut broadcast::Receiver<Bytes>) -> Option<Bytes> {
         loop {
             match news.recv().await {
                 Ok(said) => return Some(said),
                 Err(RecvError::Closed) => return None,
                 Err(RecvError::Lagged(_)) => {
-                    let picture = self.picture();
+                    let picture = self.lock_snapshot();
                     *news = self.news.subscribe();
-                    if let Some(whole) = picture.whole() {
+                    if let Some(whole) = picture.full_update() {
                         return Some(whole);
                     }
                 }
@@ -89,47 +89,47 @@ impl Hub {
             }
             // Cancel safe: what was heard is forgotten.
             tokio::select! {
-                () = self.follow_on() => {}
-                () = self.deserted() => self.picture().forget(),
+                () = self.watch_with_retry() => {}
+                () = self.wait_until_idle() => self.lock_snapshot().reset(),
             }
         }
     }
 
     /// Returns once no page has been open for a while.
-    async fn deserted(&self) {
+    async fn wait_until_idle(&self) {
         while self.news.receiver_count() > 0 {
             self.news.closed().await;
             sleep(LINGER).await;
         }
     }
 
-    async fn follow_on(&self) {
+    async fn watch_with_retry(&self) {
         loop {
-            if let Err(error) = self.follow().await {
+            if let Err(error) = self.watch_swarm().await {
                 let reason = chain_of(&error);
                 tracing::debug!(reason, "swarm watch failed; retrying");
                 // There may be no subscribers.
-                self.news.send(event("trouble", &json!({ "message": reason }))).ok();
+                self.news.send(sse_event("trouble", &json!({ "message": reason }))).ok();
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Passes on what the managers tell.
-    async fn follow(&self) -> Result<()> {
-        let mut told = self.told().await?;
+    async fn watch_swarm(&self) -> Result<()> {
+        let mut told = self.open_watch_streams().await?;
         // The past is told again, too.
-        self.picture().forget();
+        self.lock_snapshot().reset();
         while let Some(news) = told.next().await {
-            self.picture().take(news?);
+            self.lock_snapshot().apply(news?);
             // Send the first snapshot without delay.
-            let due = if self.picture().is_new() { Instant::now() } else { Instant::now() + BEAT };
+            let due = if self.lock_snapshot().is_new() { Instant::now() } else { Instant::now() + BATCH_INTERVAL };
             // Cancel safe: news are taken as a whole, or left.
             while let Ok(Some(news)) = timeout_at(due, told.next()).await {
-                self.picture().take(news?);
+                self.lock_snapshot().apply(news?);
             }
-            let mut picture = self.picture();
-            if let Some(news) = picture.news() {
+            let mut picture = self.lock_snapshot();
+            if let Some(news) = picture.pending_changes() {
                 self.news.send(news).ok();
             }
         }
@@ -137,27 +137,27 @@ impl Hub {
     }
 
     /// The merged streams of objects, usage and events from the managers.
-    async fn told(&self) -> Result<BoxStream<'static, Result<News>>> {
+    async fn open_watch_streams(&self) -> Result<BoxStream<'static, Result<SwarmUpdate>>> {
         let swarm = self.engine.swarm().await?;
         // The others may go on without it.
         let lost = Error::new(ErrorKind::Unavailable, "the managers have ended the connection");
-        let objects = swarm.overview().await?.map_ok(News::Objects).chain(stream::once(ready(Err(lost))));
-        let services = swarm.watch_usage(UsageOf::Services, &[]).await?.map_ok(News::Usage);
-        let nodes = swarm.watch_usage(UsageOf::Nodes, &[]).await?.map_ok(News::Usage);
-        let since = Timestamp::now().checked_sub(PAST).ok();
+        let objects = swarm.overview().await?.map_ok(SwarmUpdate::Objects).chain(stream::once(ready(Err(lost))));
+        let services = swarm.watch_usage(UsageOf::Services, &[]).await?.map_ok(SwarmUpdate::Usage);
+        let nodes = swarm.watch_usage(UsageOf::Nodes, &[]).await?.map_ok(SwarmUpdate::Usage);
+        let since = Timestamp::now().checked_sub(EVENT_HISTORY).ok();
         let request = ReadEvents { since, ..ReadEvents::default() };
         let events = stream::once(async move { swarm.all_events(request).await }).try_flatten();
-        let events = events.map_ok(|happened| News::Event(shown(happened)));
+        let events = events.map_ok(|happened| SwarmUpdate::Event(to_event_message(happened)));
         Ok(stream::select_all([objects.boxed(), services.boxed(), nodes.boxed(), events.boxed()]).boxed())
     }
 
-    fn picture(&self) -> MutexGuard<'_, Picture> {
+    fn lock_snapshot(&self) -> MutexGuard<'_, Snapshot> {
         self.picture.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Converts a notice to an event, so that it is listed among them.
-fn shown(happened: Happened) -> Message {
+fn to_event_message(happened: Happened) -> Message {
     match happened {
         Happened::Event(event) => event,
         Happened::Notice(action) => {

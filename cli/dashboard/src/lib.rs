@@ -38,7 +38,7 @@ use axum::routing::get;
 use axum::{BoxError, Router};
 use futures::{Stream, StreamExt};
 use serde::Serialize;
-use skep_api::{Listening, ServeError, Terms};
+use skep_api::{Listening, ServeError, ServeOptions};
 use skep_engine::Engine;
 use tokio_util::sync::CancellationToken;
 
@@ -58,7 +58,7 @@ pub struct Dashboard {
 
 /// What requests work on.
 #[derive(Clone)]
-struct Served {
+struct AppState {
     engine: Engine,
     hub: Arc<Hub>,
     stopping: CancellationToken,
@@ -71,13 +71,13 @@ struct Served {
 pub async fn serve(
     dashboard: Dashboard,
     listening: Listening,
-    terms: &Terms,
+    terms: &ServeOptions,
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
     let Dashboard { engine, may_change, token } = dashboard;
     let run_root = engine.roots().run_root.clone();
     let hub = Arc::new(Hub::new(engine.clone(), may_change));
-    let served = Served { engine, hub: Arc::clone(&hub), stopping: CancellationToken::new() };
+    let served = AppState { engine, hub: Arc::clone(&hub), stopping: CancellationToken::new() };
     let stopping = served.stopping.clone();
     // What pages follow would never end by itself.
     let stop = async {
@@ -93,22 +93,22 @@ pub async fn serve(
     }
 }
 
-fn routes(served: Served, may_change: bool) -> Router {
+fn routes(served: AppState, may_change: bool) -> Router {
     Router::new()
         .route("/feed", get(feed))
         .route("/logs/{id}", get(logs::logs))
         .merge(changes::routes(may_change))
-        .fallback(assets::asset)
+        .fallback(assets::serve_asset)
         .with_state(served)
 }
 
 /// `GET /feed`: the swarm, then what changes of it.
-async fn feed(State(served): State<Served>) -> Response {
-    told(served.hub.visit(), served.stopping)
+async fn feed(State(served): State<AppState>) -> Response {
+    sse_response(served.hub.subscribe(), served.stopping)
 }
 
 /// A server-sent events response.
-fn told<S, E>(news: S, stopping: CancellationToken) -> Response
+fn sse_response<S, E>(news: S, stopping: CancellationToken) -> Response
 where
     S: Stream<Item = Result<Bytes, E>> + Send + 'static,
     E: Into<BoxError> + 'static,
@@ -118,7 +118,7 @@ where
 }
 
 /// Encodes one server-sent event.
-fn event(name: &str, said: &impl Serialize) -> Bytes {
+fn sse_event(name: &str, said: &impl Serialize) -> Bytes {
     // JSON has no line breaks of its own.
     let said = serde_json::to_string(said).unwrap_or_default();
     format!("event: {name}\ndata: {said}\n\n").into()

@@ -11,7 +11,7 @@ use skep_engine::services::logs::{ReadServiceLogs, ServiceLog, ServiceLogLine};
 use skep_runtime::LogStream;
 
 use crate::failure::Result;
-use crate::{Served, event, told};
+use crate::{AppState, sse_event, sse_response};
 
 /// Lines of the past for each task, unless the page asks for fewer.
 const TAIL: u64 = 500;
@@ -19,14 +19,14 @@ const TAIL: u64 = 500;
 const LINES_MAX: usize = 500;
 
 #[derive(Deserialize)]
-pub(crate) struct Asked {
+pub(crate) struct LogsParams {
     tail: Option<u64>,
 }
 
 /// A line as a page is told it.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Line {
+struct LogLine {
     /// Empty for a notice that explains missing lines.
     task: String,
     /// Milliseconds since 1970; 0 where that is not known.
@@ -36,24 +36,25 @@ struct Line {
 }
 
 pub(crate) async fn logs(
-    State(served): State<Served>,
+    State(served): State<AppState>,
     Path(id): Path<String>,
-    Query(asked): Query<Asked>,
+    Query(asked): Query<LogsParams>,
 ) -> Result<Response> {
     let tail = Some(asked.tail.unwrap_or(TAIL).min(TAIL));
     let asked = ReadServiceLogs { follow: true, tail, ..ReadServiceLogs::default() };
     let logs = served.engine.swarm().await?.service_logs(&id, &asked).await?;
-    let lines = logs.map(|log| log.map_or_else(|error| notice(chain_of(&error)), line)).ready_chunks(LINES_MAX);
+    let lines =
+        logs.map(|log| log.map_or_else(|error| notice_line(chain_of(&error)), to_log_line)).ready_chunks(LINES_MAX);
     // A page would take the end of the answer for a lost connection, and ask again.
-    let end = stream::once(std::future::ready(event("end", &())));
-    let news = lines.map(|lines| event("lines", &lines)).chain(end);
-    Ok(told(news.map(Ok::<_, Infallible>), served.stopping))
+    let end = stream::once(std::future::ready(sse_event("end", &())));
+    let news = lines.map(|lines| sse_event("lines", &lines)).chain(end);
+    Ok(sse_response(news.map(Ok::<_, Infallible>), served.stopping))
 }
 
-fn line(log: ServiceLog) -> Line {
+fn to_log_line(log: ServiceLog) -> LogLine {
     match log {
-        ServiceLog::Notice(words) => notice(words),
-        ServiceLog::Line(ServiceLogLine { task_id, time, stream, line, .. }) => Line {
+        ServiceLog::Notice(words) => notice_line(words),
+        ServiceLog::Line(ServiceLogLine { task_id, time, stream, line, .. }) => LogLine {
             task: task_id,
             time: time.map_or(0, |time| time.as_millisecond()),
             is_error: stream == LogStream::Stderr,
@@ -62,6 +63,6 @@ fn line(log: ServiceLog) -> Line {
     }
 }
 
-fn notice(text: String) -> Line {
-    Line { task: String::new(), time: 0, is_error: true, text }
+fn notice_line(text: String) -> LogLine {
+    LogLine { task: String::new(), time: 0, is_error: true, text }
 }

@@ -16,34 +16,34 @@ use skep_engine::streams::{AsyncSession, SessionInput};
 use skep_engine::{Engine, Error, Result};
 use skep_runtime::{ExecOptions, Input, Output};
 
-use crate::Served;
+use crate::AppState;
 
 /// The best shell that the image has.
 const SHELL: [&str; 3] = ["sh", "-c", "if command -v bash >/dev/null 2>&1; then exec bash; fi; exec sh"];
 
 /// The size of a page's terminal.
 #[derive(Clone, Copy, Deserialize)]
-pub(crate) struct Window {
+pub(crate) struct WindowSize {
     rows: u16,
     columns: u16,
 }
 
 pub(crate) async fn shell(
-    State(served): State<Served>,
+    State(served): State<AppState>,
     Path(task): Path<String>,
-    Query(window): Query<Window>,
+    Query(window): Query<WindowSize>,
     upgrade: WebSocketUpgrade,
 ) -> Response {
     upgrade.on_upgrade(move |socket| async move {
-        let talk = talk(socket, served.engine, task, window);
+        let talk = serve_shell(socket, served.engine, task, window);
         served.stopping.run_until_cancelled(talk).await;
     })
 }
 
 /// Browsers hide a failed websocket handshake's response from the page, so errors are sent over the websocket instead.
-async fn talk(socket: WebSocket, engine: Engine, task: String, window: Window) {
+async fn serve_shell(socket: WebSocket, engine: Engine, task: String, window: WindowSize) {
     let (mut shown, typed) = socket.split();
-    let said = match attend(&mut shown, typed, &engine, &task, window).await {
+    let said = match run_shell_session(&mut shown, typed, &engine, &task, window).await {
         Ok(Some(code)) => json!({ "ended": code }),
         Ok(None) => return,
         Err(error) => json!({ "failed": chain_of(&error) }),
@@ -53,12 +53,12 @@ async fn talk(socket: WebSocket, engine: Engine, task: String, window: Window) {
 }
 
 /// Returns the shell's exit code, or `None` if the page disconnected, which hangs up the shell.
-async fn attend(
+async fn run_shell_session(
     shown: &mut SplitSink<WebSocket, Message>,
     typed: SplitStream<WebSocket>,
     engine: &Engine,
     task: &str,
-    window: Window,
+    window: WindowSize,
 ) -> Result<Option<i32>> {
     let options = ExecOptions {
         args: SHELL.map(str::to_owned).to_vec(),
@@ -91,18 +91,18 @@ async fn attend(
     // Cancel safe: once one branch ends, the others are not needed.
     tokio::select! {
         ended = showing => ended,
-        () = pass_on(typed, &input) => Ok(None),
+        () = forward_input(typed, &input) => Ok(None),
         () = carried => Ok(None),
     }
 }
 
 /// Forwards input and resizes from the page until it disconnects.
-async fn pass_on(mut typed: SplitStream<WebSocket>, input: &SessionInput) {
+async fn forward_input(mut typed: SplitStream<WebSocket>, input: &SessionInput) {
     while let Some(Ok(message)) = typed.next().await {
         let passed = match message {
             Message::Binary(bytes) => input.send(Input::Stdin(&bytes)).await,
             Message::Text(said) => match serde_json::from_str(&said) {
-                Ok(Window { rows, columns }) => input.send(Input::Window { rows, columns }).await,
+                Ok(WindowSize { rows, columns }) => input.send(Input::Window { rows, columns }).await,
                 Err(_) => return,
             },
             Message::Close(_) => return,

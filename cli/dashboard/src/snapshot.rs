@@ -8,13 +8,13 @@ use skep_engine::docker::event::Message;
 use skep_engine::swarm::overview::{NetworkLine, NodeLine, Overview, ServiceLine, TaskLine};
 use skep_engine::swarm::usage::TasksUsage;
 
-use crate::event;
+use crate::sse_event;
 
 /// Events that a page is shown when it comes.
 const EVENTS_MAX: usize = 300;
 
 /// What comes from the managers.
-pub(crate) enum News {
+pub(crate) enum SwarmUpdate {
     /// Of all objects.
     Objects(Overview),
     /// What the tasks of all services use, or those of all nodes.
@@ -91,7 +91,7 @@ impl<T: Line> Table<T> {
     }
 
     /// The changed rows. The IDs of removed rows are appended to `gone`.
-    fn news(&self, gone: &mut Vec<String>) -> Vec<&T> {
+    fn pending_changes(&self, gone: &mut Vec<String>) -> Vec<&T> {
         let (there, missing): (Vec<&String>, _) = self.untold.iter().partition(|id| self.lines.contains_key(*id));
         gone.extend(missing.into_iter().cloned());
         there.into_iter().filter_map(|id| self.lines.get(id)).collect()
@@ -101,7 +101,7 @@ impl<T: Line> Table<T> {
 /// One message to a page.
 #[derive(Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Told<'a> {
+struct PageUpdate<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     about: Option<About>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -133,7 +133,7 @@ pub(crate) struct About {
 
 /// The last known state of the swarm.
 #[derive(Default)]
-pub(crate) struct Picture {
+pub(crate) struct Snapshot {
     about: About,
     /// The full snapshot has not been broadcast since it arrived.
     is_new: bool,
@@ -148,14 +148,14 @@ pub(crate) struct Picture {
     events_untold: usize,
 }
 
-impl Picture {
+impl Snapshot {
     /// Nothing is known yet.
     pub(crate) fn new(about: About) -> Self {
         Self { about, ..Self::default() }
     }
 
     /// Forgets all that it knows.
-    pub(crate) fn forget(&mut self) {
+    pub(crate) fn reset(&mut self) {
         *self = Self::new(std::mem::take(&mut self.about));
     }
 
@@ -164,11 +164,11 @@ impl Picture {
         self.is_new
     }
 
-    pub(crate) fn take(&mut self, news: News) {
+    pub(crate) fn apply(&mut self, news: SwarmUpdate) {
         match news {
-            News::Objects(overview) => self.take_objects(overview),
-            News::Usage(usage) => self.loads.put(usage.into_iter().map(Load::from)),
-            News::Event(event) => {
+            SwarmUpdate::Objects(overview) => self.apply_objects(overview),
+            SwarmUpdate::Usage(usage) => self.loads.put(usage.into_iter().map(Load::from)),
+            SwarmUpdate::Event(event) => {
                 self.events.push_back(event);
                 self.events_untold += 1;
                 if self.events.len() > EVENTS_MAX {
@@ -178,7 +178,7 @@ impl Picture {
         }
     }
 
-    fn take_objects(&mut self, overview: Overview) {
+    fn apply_objects(&mut self, overview: Overview) {
         if !overview.changes {
             self.nodes = Table::default();
             self.services = Table::default();
@@ -200,10 +200,10 @@ impl Picture {
     }
 
     /// The whole, for a page that knows nothing; `None` while nothing is known.
-    pub(crate) fn whole(&self) -> Option<Bytes> {
+    pub(crate) fn full_update(&self) -> Option<Bytes> {
         // The remaining events are in the next delta and would appear twice.
         let events_told = self.events.len().saturating_sub(self.events_untold);
-        let told = Told {
+        let told = PageUpdate {
             about: Some(self.about.clone()),
             nodes: self.nodes.all(),
             services: self.services.all(),
@@ -213,19 +213,19 @@ impl Picture {
             events: self.events.iter().take(events_told).collect(),
             gone: Vec::new(),
         };
-        self.is_known.then(|| event("all", &told))
+        self.is_known.then(|| sse_event("all", &told))
     }
 
     /// Takes the update for pages that are current so far; `None` if nothing changed.
-    pub(crate) fn news(&mut self) -> Option<Bytes> {
+    pub(crate) fn pending_changes(&mut self) -> Option<Bytes> {
         if !self.is_known {
             return None;
         }
         let said = if self.is_new {
             self.events_untold = 0;
-            self.whole()
+            self.full_update()
         } else {
-            self.differences()
+            self.delta_update()
         };
         self.is_new = false;
         self.events_untold = 0;
@@ -237,20 +237,20 @@ impl Picture {
         said
     }
 
-    fn differences(&self) -> Option<Bytes> {
+    fn delta_update(&self) -> Option<Bytes> {
         let mut gone = Vec::new();
-        let told = Told {
+        let told = PageUpdate {
             about: None,
-            nodes: self.nodes.news(&mut gone),
-            services: self.services.news(&mut gone),
-            tasks: self.tasks.news(&mut gone),
-            networks: self.networks.news(&mut gone),
+            nodes: self.nodes.pending_changes(&mut gone),
+            services: self.services.pending_changes(&mut gone),
+            tasks: self.tasks.pending_changes(&mut gone),
+            networks: self.networks.pending_changes(&mut gone),
             // Loads are removed together with their service or node.
-            loads: self.loads.news(&mut Vec::new()),
+            loads: self.loads.pending_changes(&mut Vec::new()),
             events: self.events.iter().skip(self.events.len().saturating_sub(self.events_untold)).collect(),
             gone,
         };
-        (told != Told::default()).then(|| event("news", &told))
+        (told != PageUpdate::default()).then(|| sse_event("news", &told))
     }
 }
 
@@ -275,62 +275,62 @@ mod tests {
         told.as_array().into_iter().flatten().filter_map(|line| line["id"].as_str()).collect()
     }
 
-    fn of_tasks(changes: bool, tasks: Vec<TaskLine>, gone: &[&str]) -> News {
+    fn of_tasks(changes: bool, tasks: Vec<TaskLine>, gone: &[&str]) -> SwarmUpdate {
         let gone = gone.iter().map(|id| (*id).to_owned()).collect();
-        News::Objects(Overview { changes, tasks, gone, ..Overview::default() })
+        SwarmUpdate::Objects(Overview { changes, tasks, gone, ..Overview::default() })
     }
 
     #[test]
     fn pages_are_told_everything_once_and_then_what_differs() {
-        let mut picture = Picture::new(About { may_change: true, ..About::default() });
-        picture.take(News::Event(Message::default()));
-        assert!(picture.whole().is_none() && picture.news().is_none(), "events alone are no swarm");
-        picture.take(of_tasks(false, vec![task("a", "running"), task("b", "running")], &[]));
+        let mut picture = Snapshot::new(About { may_change: true, ..About::default() });
+        picture.apply(SwarmUpdate::Event(Message::default()));
+        assert!(picture.full_update().is_none() && picture.pending_changes().is_none(), "events alone are no swarm");
+        picture.apply(of_tasks(false, vec![task("a", "running"), task("b", "running")], &[]));
         assert!(picture.is_new());
-        let (name, said) = read(picture.news());
+        let (name, said) = read(picture.pending_changes());
         assert_eq!((&*name, ids(&said["tasks"]), &said["about"]["mayChange"]), ("all", vec!["a", "b"], &json!(true)));
         assert_eq!(said["events"].as_array().unwrap().len(), 1);
-        assert!(picture.news().is_none());
+        assert!(picture.pending_changes().is_none());
         // What changes in a way that nobody sees is no news; what changes twice is told once.
-        picture.take(of_tasks(true, vec![task("a", "running")], &[]));
-        assert!(picture.news().is_none());
-        picture.take(of_tasks(true, vec![task("a", "failed"), task("c", "new")], &["b"]));
-        picture.take(of_tasks(true, vec![task("c", "running")], &["never there"]));
-        let (name, said) = read(picture.news());
+        picture.apply(of_tasks(true, vec![task("a", "running")], &[]));
+        assert!(picture.pending_changes().is_none());
+        picture.apply(of_tasks(true, vec![task("a", "failed"), task("c", "new")], &["b"]));
+        picture.apply(of_tasks(true, vec![task("c", "running")], &["never there"]));
+        let (name, said) = read(picture.pending_changes());
         assert_eq!((&*name, ids(&said["tasks"]), &said["gone"]), ("news", vec!["a", "c"], &json!(["b"])));
         assert_eq!(said["tasks"][1]["state"], "running");
-        assert_eq!(read(picture.whole()).1["tasks"].as_array().unwrap().len(), 2);
-        picture.forget();
-        assert!(picture.whole().is_none());
+        assert_eq!(read(picture.full_update()).1["tasks"].as_array().unwrap().len(), 2);
+        picture.reset();
+        assert!(picture.full_update().is_none());
     }
 
     #[test]
     fn a_load_is_told_when_it_can_be_seen_to_change() {
         let usage = |nano_cpus, memory_bytes| {
             let id = "n".to_owned();
-            News::Usage(vec![TasksUsage { id, nano_cpus, memory_bytes, ..TasksUsage::default() }])
+            SwarmUpdate::Usage(vec![TasksUsage { id, nano_cpus, memory_bytes, ..TasksUsage::default() }])
         };
-        let mut picture = Picture::default();
-        picture.take(of_tasks(false, Vec::new(), &[]));
-        picture.take(usage(500_000_000, 7 << 20));
-        assert_eq!(read(picture.news()).1["loads"], json!([{"id": "n", "cpu": 50, "memoryMib": 7}]));
-        picture.take(usage(500_000_001, (7 << 20) + 4096));
-        assert!(picture.news().is_none());
+        let mut picture = Snapshot::default();
+        picture.apply(of_tasks(false, Vec::new(), &[]));
+        picture.apply(usage(500_000_000, 7 << 20));
+        assert_eq!(read(picture.pending_changes()).1["loads"], json!([{"id": "n", "cpu": 50, "memoryMib": 7}]));
+        picture.apply(usage(500_000_001, (7 << 20) + 4096));
+        assert!(picture.pending_changes().is_none());
     }
 
     #[test]
     fn old_events_make_room() {
-        let mut picture = Picture::default();
-        picture.take(of_tasks(false, Vec::new(), &[]));
-        picture.news();
+        let mut picture = Snapshot::default();
+        picture.apply(of_tasks(false, Vec::new(), &[]));
+        picture.pending_changes();
         for time in 0..=EVENTS_MAX {
-            picture.take(News::Event(Message { time: time.try_into().unwrap(), ..Message::default() }));
+            picture.apply(SwarmUpdate::Event(Message { time: time.try_into().unwrap(), ..Message::default() }));
         }
-        let (_, said) = read(picture.news());
+        let (_, said) = read(picture.pending_changes());
         assert_eq!((said["events"].as_array().unwrap().len(), &said["events"][0]["time"]), (EVENTS_MAX, &json!(1)));
-        picture.take(News::Event(Message::default()));
+        picture.apply(SwarmUpdate::Event(Message::default()));
         // Who comes now is told the last one with all others.
-        assert_eq!(read(picture.whole()).1["events"].as_array().unwrap().len(), EVENTS_MAX - 1);
-        assert_eq!(read(picture.news()).1["events"].as_array().unwrap().len(), 1);
+        assert_eq!(read(picture.full_update()).1["events"].as_array().unwrap().len(), EVENTS_MAX - 1);
+        assert_eq!(read(picture.pending_changes()).1["events"].as_array().unwrap().len(), 1);
     }
 }

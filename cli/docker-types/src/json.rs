@@ -110,7 +110,7 @@ impl Fields {
         let mut taken = Map::new();
         for (name, value) in mem::take(&mut self.0) {
             // Go, too, goes by the last one where a field is there twice.
-            match spelled(names, &name) {
+            match match_field_name(names, &name) {
                 Some(name) => taken.insert(name.to_owned(), value),
                 None => self.0.insert(name, value),
             };
@@ -120,7 +120,7 @@ impl Fields {
 }
 
 /// The field that `given` refers to: an exact match, or else a case-insensitive one.
-fn spelled(names: &[&'static str], given: &str) -> Option<&'static str> {
+fn match_field_name(names: &[&'static str], given: &str) -> Option<&'static str> {
     let exact = names.iter().find(|name| **name == given);
     exact.or_else(|| names.iter().find(|name| name.eq_ignore_ascii_case(given))).copied()
 }

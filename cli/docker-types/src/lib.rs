@@ -52,11 +52,17 @@ pub const NEVER: &str = "0001-01-01T00:00:00Z";
 pub const NEVER_SECONDS: i64 = -62_135_596_800;
 
 /// Internal fields that Portainer's UI includes in its requests.
-const OF_PORTAINER: [&str; 2] = ["$$hashKey", "registryId"];
+const PORTAINER_UI_FIELDS: [&str; 2] = ["$$hashKey", "registryId"];
 
 /// Parses a JSON timestamp; `None` for Go's zero time.
-pub fn moment(text: &str) -> Option<Timestamp> {
+pub fn parse_json_time(text: &str) -> Option<Timestamp> {
     (text != NEVER).then(|| text.parse().ok()).flatten()
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `parse_json_time`")]
+pub fn moment(text: &str) -> Option<Timestamp> {
+    parse_json_time(text)
 }
 
 /// A field that is missing, null, or has a value.
@@ -168,14 +174,14 @@ impl<'de, V: Deserialize<'de> + Default> Deserialize<'de> for Named<V> {
 }
 
 /// Whether a value is null, false, zero or empty, at every depth.
-fn asks_nothing(value: &Value) -> bool {
+fn is_zero_value(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
         Value::Bool(true) => false,
         Value::Number(number) => number.as_f64() == Some(0.0),
         Value::String(text) => text.is_empty(),
-        Value::Array(values) => values.iter().all(asks_nothing),
-        Value::Object(fields) => fields.values().all(asks_nothing),
+        Value::Array(values) => values.iter().all(is_zero_value),
+        Value::Object(fields) => fields.values().all(is_zero_value),
     }
 }
 
@@ -183,9 +189,9 @@ fn asks_nothing(value: &Value) -> bool {
 ///
 /// # Errors
 /// [`skep_common::ErrorKind::NotSupported`].
-pub fn refuse(name: &str, value: &impl Serialize) -> Result<()> {
+pub fn reject_if_set(name: &str, value: &impl Serialize) -> Result<()> {
     let asked = serde_json::to_value(value).unwrap_or(Value::Null);
-    match asks_nothing(&asked) {
+    match is_zero_value(&asked) {
         true => Ok(()),
         false => Err(Error::new(skep_common::ErrorKind::NotSupported, format!("{name} is not supported: {asked}"))),
     }
@@ -195,7 +201,7 @@ pub fn refuse(name: &str, value: &impl Serialize) -> Result<()> {
 ///
 /// # Errors
 /// [`skep_common::ErrorKind::NotSupported`].
-pub fn refuse_all(fields: &serde_json::Map<String, Value>) -> Result<()> {
-    let mut asked = fields.iter().filter(|(name, _)| !OF_PORTAINER.contains(&name.as_str()));
-    asked.try_for_each(|(name, value)| refuse(name, value))
+pub fn reject_unknown_fields(fields: &serde_json::Map<String, Value>) -> Result<()> {
+    let mut asked = fields.iter().filter(|(name, _)| !PORTAINER_UI_FIELDS.contains(&name.as_str()));
+    asked.try_for_each(|(name, value)| reject_if_set(name, value))
 }

@@ -19,9 +19,9 @@ const NOT_READ: [(&str, &str, &str); 2] = [
 type Body = (&'static str, Vec<String>, &'static str);
 
 /// Asks a type for the names of its fields.
-struct Names;
+struct FieldNameProbe;
 
-impl<'de> Deserializer<'de> for Names {
+impl<'de> Deserializer<'de> for FieldNameProbe {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
@@ -43,8 +43,8 @@ impl<'de> Deserializer<'de> for Names {
     }
 }
 
-fn names<T>(read: impl FnOnce(Names) -> Result<T, Error>) -> Vec<String> {
-    let told = read(Names).err().map(|names| names.to_string()).unwrap_or_default();
+fn field_names<T>(read: impl FnOnce(FieldNameProbe) -> Result<T, Error>) -> Vec<String> {
+    let told = read(FieldNameProbe).err().map(|names| names.to_string()).unwrap_or_default();
     told.split_whitespace().map(str::to_owned).collect()
 }
 
@@ -64,19 +64,19 @@ fn containers() -> Vec<Body> {
     vec![
         (
             "POST /containers/create",
-            [names(create::CreateRequest::deserialize), names(create::Config::deserialize)].concat(),
+            [field_names(create::CreateRequest::deserialize), field_names(create::Config::deserialize)].concat(),
             "Hostname Domainname User AttachStdin AttachStdout AttachStderr ExposedPorts Tty OpenStdin StdinOnce \
              Env Cmd Healthcheck ArgsEscaped Image Volumes WorkingDir Entrypoint NetworkDisabled MacAddress \
              OnBuild Labels StopSignal StopTimeout Shell HostConfig NetworkingConfig",
         ),
         (
             "HostConfig",
-            [names(create::HostConfig::deserialize), names(create::Resources::deserialize)].concat(),
+            [field_names(create::HostConfig::deserialize), field_names(create::Resources::deserialize)].concat(),
             HOST_CONFIG,
         ),
         (
             "POST /containers/{id}/update",
-            [names(create::UpdateRequest::deserialize), names(create::Resources::deserialize)].concat(),
+            [field_names(create::UpdateRequest::deserialize), field_names(create::Resources::deserialize)].concat(),
             "CpuShares Memory CgroupParent BlkioWeight BlkioWeightDevice BlkioDeviceReadBps BlkioDeviceWriteBps \
              BlkioDeviceReadIOps BlkioDeviceWriteIOps CpuPeriod CpuQuota CpuRealtimePeriod CpuRealtimeRuntime \
              CpusetCpus CpusetMems Devices DeviceCgroupRules DeviceRequests KernelMemoryTCP MemoryReservation \
@@ -85,30 +85,38 @@ fn containers() -> Vec<Body> {
         ),
         (
             "HealthConfig",
-            names(create::HealthConfig::deserialize),
+            field_names(create::HealthConfig::deserialize),
             "Test Interval Timeout Retries StartPeriod StartInterval",
         ),
         (
             "EndpointSettings",
-            names(create::EndpointSettings::deserialize),
+            field_names(create::EndpointSettings::deserialize),
             "IPAMConfig Links MacAddress Aliases DriverOpts GwPriority NetworkID EndpointID Gateway IPAddress \
              IPPrefixLen IPv6Gateway GlobalIPv6Address GlobalIPv6PrefixLen DNSNames",
         ),
-        ("EndpointIPAMConfig", names(create::EndpointAddresses::deserialize), "IPv4Address IPv6Address LinkLocalIPs"),
-        ("DeviceRequest", names(create::DeviceRequest::deserialize), "Driver Count DeviceIDs Capabilities Options"),
+        (
+            "EndpointIPAMConfig",
+            field_names(create::EndpointAddresses::deserialize),
+            "IPv4Address IPv6Address LinkLocalIPs",
+        ),
+        (
+            "DeviceRequest",
+            field_names(create::DeviceRequest::deserialize),
+            "Driver Count DeviceIDs Capabilities Options",
+        ),
         (
             "Mount",
-            names(mount::Mount::deserialize),
+            field_names(mount::Mount::deserialize),
             "Target Source Type ReadOnly Consistency BindOptions VolumeOptions ImageOptions TmpfsOptions",
         ),
         (
             "BindOptions",
-            names(mount::BindOptions::deserialize),
+            field_names(mount::BindOptions::deserialize),
             "Propagation NonRecursive CreateMountpoint ReadOnlyNonRecursive ReadOnlyForceRecursive",
         ),
-        ("VolumeOptions", names(mount::VolumeOptions::deserialize), "NoCopy Labels DriverConfig Subpath"),
-        ("ImageOptions", names(mount::ImageOptions::deserialize), "Subpath"),
-        ("TmpfsOptions", names(mount::TmpfsOptions::deserialize), "SizeBytes Mode Options"),
+        ("VolumeOptions", field_names(mount::VolumeOptions::deserialize), "NoCopy Labels DriverConfig Subpath"),
+        ("ImageOptions", field_names(mount::ImageOptions::deserialize), "Subpath"),
+        ("TmpfsOptions", field_names(mount::TmpfsOptions::deserialize), "SizeBytes Mode Options"),
     ]
 }
 
@@ -116,25 +124,25 @@ fn others() -> Vec<Body> {
     vec![
         (
             "POST /containers/{id}/exec",
-            names(exec::ExecRequest::deserialize),
+            field_names(exec::ExecRequest::deserialize),
             "AttachStdin AttachStdout AttachStderr ConsoleSize DetachKeys Tty Env Cmd Privileged User WorkingDir",
         ),
-        ("POST /exec/{id}/start", names(exec::StartRequest::deserialize), "Detach Tty ConsoleSize"),
+        ("POST /exec/{id}/start", field_names(exec::StartRequest::deserialize), "Detach Tty ConsoleSize"),
         (
             "POST /volumes/create",
-            names(volume::CreateRequest::deserialize),
+            field_names(volume::CreateRequest::deserialize),
             "Name Driver DriverOpts Labels ClusterVolumeSpec",
         ),
         (
             "POST /networks/create",
-            names(network::CreateRequest::deserialize),
+            field_names(network::CreateRequest::deserialize),
             "Name Driver Scope Internal Attachable Ingress ConfigOnly ConfigFrom IPAM EnableIPv4 EnableIPv6 \
              Options Labels",
         ),
-        ("IPAM", names(network::Ipam::deserialize), "Driver Config Options"),
-        ("IPAMConfig", names(network::IpamConfig::deserialize), "Subnet IPRange Gateway AuxiliaryAddresses"),
-        ("POST /networks/{id}/connect", names(network::ConnectRequest::deserialize), "Container EndpointConfig"),
-        ("POST /networks/{id}/disconnect", names(network::DisconnectRequest::deserialize), "Container Force"),
+        ("IPAM", field_names(network::Ipam::deserialize), "Driver Config Options"),
+        ("IPAMConfig", field_names(network::IpamConfig::deserialize), "Subnet IPRange Gateway AuxiliaryAddresses"),
+        ("POST /networks/{id}/connect", field_names(network::ConnectRequest::deserialize), "Container EndpointConfig"),
+        ("POST /networks/{id}/disconnect", field_names(network::DisconnectRequest::deserialize), "Container Force"),
     ]
 }
 
@@ -142,32 +150,32 @@ fn swarms() -> Vec<Body> {
     vec![
         (
             "POST /swarm/init",
-            names(swarm::InitRequest::deserialize),
+            field_names(swarm::InitRequest::deserialize),
             "ListenAddr AdvertiseAddr DataPathAddr DataPathPort DefaultAddrPool ForceNewCluster SubnetSize Spec",
         ),
         (
             "POST /swarm/join",
-            names(swarm::JoinRequest::deserialize),
+            field_names(swarm::JoinRequest::deserialize),
             "ListenAddr AdvertiseAddr DataPathAddr RemoteAddrs JoinToken",
         ),
         (
             "SwarmSpec",
-            names(swarm::SwarmSpec::deserialize),
+            field_names(swarm::SwarmSpec::deserialize),
             "Name Labels Orchestration Raft Dispatcher CAConfig EncryptionConfig TaskDefaults",
         ),
         (
             "Raft",
-            names(swarm::Raft::deserialize),
+            field_names(swarm::Raft::deserialize),
             "SnapshotInterval KeepOldSnapshots LogEntriesForSlowFollowers ElectionTick HeartbeatTick",
         ),
         (
             "CAConfig",
-            names(swarm::CaConfig::deserialize),
+            field_names(swarm::CaConfig::deserialize),
             "NodeCertExpiry ExternalCAs SigningCACert SigningCAKey ForceRotate",
         ),
-        ("NodeSpec", names(node::NodeSpec::deserialize), "Name Labels Role Availability"),
-        ("SecretSpec", names(blob::BlobSpec::deserialize), "Name Labels Data Driver Templating"),
-        ("ConfigSpec", names(blob::BlobSpec::deserialize), "Name Labels Data Templating"),
+        ("NodeSpec", field_names(node::NodeSpec::deserialize), "Name Labels Role Availability"),
+        ("SecretSpec", field_names(blob::BlobSpec::deserialize), "Name Labels Data Driver Templating"),
+        ("ConfigSpec", field_names(blob::BlobSpec::deserialize), "Name Labels Data Templating"),
     ]
 }
 
@@ -175,49 +183,53 @@ fn services() -> Vec<Body> {
     vec![
         (
             "ServiceSpec",
-            names(service::ServiceSpec::deserialize),
+            field_names(service::ServiceSpec::deserialize),
             "Name Labels TaskTemplate Mode UpdateConfig RollbackConfig Networks EndpointSpec",
         ),
         (
             "TaskSpec",
-            names(service::TaskSpec::deserialize),
+            field_names(service::TaskSpec::deserialize),
             "PluginSpec ContainerSpec NetworkAttachmentSpec Resources RestartPolicy Placement ForceUpdate Runtime \
              Networks LogDriver",
         ),
         (
             "ContainerSpec",
-            names(service::ContainerSpec::deserialize),
+            field_names(service::ContainerSpec::deserialize),
             "Image Labels Command Args Hostname Env Dir User Groups Privileges TTY OpenStdin ReadOnly Mounts \
              StopSignal StopGracePeriod HealthCheck Hosts DNSConfig Secrets OomScoreAdj Configs Isolation Init \
              Sysctls CapabilityAdd CapabilityDrop Ulimits",
         ),
         (
             "Privileges",
-            names(privileges::Privileges::deserialize),
+            field_names(privileges::Privileges::deserialize),
             "CredentialSpec SELinuxContext Seccomp AppArmor NoNewPrivileges",
         ),
-        ("SELinuxContext", names(privileges::SelinuxContext::deserialize), "Disable User Role Type Level"),
-        ("Seccomp", names(privileges::Seccomp::deserialize), "Mode Profile"),
-        ("AppArmor", names(privileges::AppArmor::deserialize), "Mode"),
+        ("SELinuxContext", field_names(privileges::SelinuxContext::deserialize), "Disable User Role Type Level"),
+        ("Seccomp", field_names(privileges::Seccomp::deserialize), "Mode Profile"),
+        ("AppArmor", field_names(privileges::AppArmor::deserialize), "Mode"),
         (
             "Resources",
-            names(service::ResourceRequirements::deserialize),
+            field_names(service::ResourceRequirements::deserialize),
             "Limits Reservations SwapBytes MemorySwappiness",
         ),
-        ("Limit", names(service::Amounts::deserialize), "NanoCPUs MemoryBytes Pids"),
-        ("ResourceObject", names(service::Amounts::deserialize), "NanoCPUs MemoryBytes GenericResources"),
-        ("RestartPolicy", names(service::RestartPolicy::deserialize), "Condition Delay MaxAttempts Window"),
-        ("Placement", names(service::Placement::deserialize), "Constraints Preferences MaxReplicas Platforms"),
+        ("Limit", field_names(service::Amounts::deserialize), "NanoCPUs MemoryBytes Pids"),
+        ("ResourceObject", field_names(service::Amounts::deserialize), "NanoCPUs MemoryBytes GenericResources"),
+        ("RestartPolicy", field_names(service::RestartPolicy::deserialize), "Condition Delay MaxAttempts Window"),
+        ("Placement", field_names(service::Placement::deserialize), "Constraints Preferences MaxReplicas Platforms"),
         (
             "UpdateConfig",
-            names(service::UpdateConfig::deserialize),
+            field_names(service::UpdateConfig::deserialize),
             "Parallelism Delay FailureAction Monitor MaxFailureRatio Order",
         ),
-        ("NetworkAttachmentConfig", names(service::NetworkAttachmentConfig::deserialize), "Target Aliases DriverOpts"),
-        ("EndpointSpec", names(service::EndpointSpec::deserialize), "Mode Ports"),
+        (
+            "NetworkAttachmentConfig",
+            field_names(service::NetworkAttachmentConfig::deserialize),
+            "Target Aliases DriverOpts",
+        ),
+        ("EndpointSpec", field_names(service::EndpointSpec::deserialize), "Mode Ports"),
         (
             "EndpointPortConfig",
-            names(service::PortConfig::deserialize),
+            field_names(service::PortConfig::deserialize),
             "Name Protocol TargetPort PublishedPort PublishMode",
         ),
     ]

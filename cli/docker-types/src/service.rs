@@ -628,12 +628,12 @@ impl TryFrom<f32> for Ratio {
         // By its digits, or 0.1 would be told as 0.10000000149011612.
         let wide = ratio.to_string().parse::<f64>().ok();
         // Only invalid ratios, such as infinity, have no JSON number.
-        let number = wide.and_then(Number::from_f64).ok_or_else(|| no_share(ratio))?;
+        let number = wide.and_then(Number::from_f64).ok_or_else(|| invalid_ratio_error(ratio))?;
         Self(number).checked()
     }
 }
 
-fn no_share(ratio: f32) -> Error {
+fn invalid_ratio_error(ratio: f32) -> Error {
     Error::bad_argument(format!("the failure ratio {ratio} is not between 0 and 1"))
 }
 
@@ -650,7 +650,7 @@ impl Ratio {
     /// [`skep_common::ErrorKind::BadArgument`].
     pub fn checked(self) -> Result<Self> {
         let ratio = self.value();
-        if (0.0..=1.0).contains(&ratio) { Ok(self) } else { Err(no_share(ratio)) }
+        if (0.0..=1.0).contains(&ratio) { Ok(self) } else { Err(invalid_ratio_error(ratio)) }
     }
 }
 
@@ -703,19 +703,23 @@ pub struct Endpoint {
     pub virtual_ips: Option<Vec<VirtualIp>>,
     /// A skep extension: ports that a node does not publish because a local process was already using them.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub kept_ports: Option<Vec<KeptPort>>,
+    pub kept_ports: Option<Vec<ConflictingPort>>,
 }
 
 /// A published port that one node does not forward to the service.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct KeptPort {
+pub struct ConflictingPort {
     #[serde(rename = "NodeID")]
     pub node_id: String,
     pub hostname: String,
     pub protocol: String,
     pub published_port: u32,
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `ConflictingPort`")]
+pub type KeptPort = ConflictingPort;
 
 /// The address of a service on a network.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

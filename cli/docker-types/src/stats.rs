@@ -20,8 +20,8 @@ pub struct Stats {
     pub blkio_stats: Blocks,
     pub num_procs: u32,
     pub storage_stats: Empty,
-    pub cpu_stats: Processors,
-    pub precpu_stats: Processors,
+    pub cpu_stats: CpuStats,
+    pub precpu_stats: CpuStats,
     pub memory_stats: Memory,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub networks: BTreeMap<String, Interface>,
@@ -39,8 +39,8 @@ impl Default for Stats {
             blkio_stats: Blocks::default(),
             num_procs: 0,
             storage_stats: Empty {},
-            cpu_stats: Processors::default(),
-            precpu_stats: Processors::default(),
+            cpu_stats: CpuStats::default(),
+            precpu_stats: CpuStats::default(),
             memory_stats: Memory::default(),
             networks: BTreeMap::new(),
         }
@@ -88,8 +88,8 @@ pub struct BlockEntry {
 /// CPU time, in nanoseconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Processors {
-    pub cpu_usage: ProcessorTime,
+pub struct CpuStats {
+    pub cpu_usage: CpuUsage,
     #[serde(skip_serializing_if = "is_nought")]
     pub system_cpu_usage: u64,
     #[serde(skip_serializing_if = "is_nought")]
@@ -97,14 +97,22 @@ pub struct Processors {
     pub throttling_data: Throttling,
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `CpuStats`")]
+pub type Processors = CpuStats;
+
 /// The container's own part.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ProcessorTime {
+pub struct CpuUsage {
     pub total_usage: u64,
     pub usage_in_kernelmode: u64,
     pub usage_in_usermode: u64,
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `CpuUsage`")]
+pub type ProcessorTime = CpuUsage;
 
 /// How often its limit was reached.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

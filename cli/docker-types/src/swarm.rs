@@ -212,6 +212,7 @@ pub struct JoinRequest {
     pub other: Map<String, Value>,
 }
 
+/// The part of the swarm that `info` shows.
 impl From<Swarm> for ClusterInfo {
     fn from(swarm: Swarm) -> Self {
         Self {

@@ -21,7 +21,7 @@ const VERSION: u32 = 1;
 /// The stored form.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Told {
+pub(crate) struct AdvertisedState {
     version: u32,
     /// `engine.labels.…`
     pub(crate) labels: BTreeMap<String, String>,
@@ -29,7 +29,7 @@ pub(crate) struct Told {
     named: BTreeMap<String, Vec<String>>,
 }
 
-impl Told {
+impl AdvertisedState {
     /// Loads the stored settings, or empty ones if there are none.
     ///
     /// # Errors
@@ -53,12 +53,12 @@ impl Told {
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`] for invalid resources.
-    pub(crate) fn change(&mut self, given: &Advertised) -> Result<()> {
+    pub(crate) fn apply_changes(&mut self, given: &Advertised) -> Result<()> {
         if let Some(labels) = &given.engine_labels {
             self.labels.clone_from(labels);
         }
         if let Some(resources) = &given.generic_resources {
-            let resources = generic_resources::advertised(resources)?;
+            let resources = generic_resources::parse_advertised(resources)?;
             self.counted = resources.generic;
             self.named = resources.named.into_iter().map(|(kind, units)| (kind, units.names)).collect();
         }
@@ -79,8 +79,8 @@ impl Engine {
         }
         self.require_root()?;
         let root = &self.roots().root;
-        let mut told = Told::load(root)?;
-        told.change(given)?;
+        let mut told = AdvertisedState::load(root)?;
+        told.apply_changes(given)?;
         told.version = VERSION;
         let failed = |error: files::FileError| Error::new(ErrorKind::Internal, chain_of(&error));
         files::make_directory_for_all(root).map_err(failed)?;
@@ -96,14 +96,14 @@ mod tests {
 
     #[test]
     fn what_is_not_given_stays() {
-        let mut told = Told::default();
+        let mut told = AdvertisedState::default();
         let ssds = DiscreteResource { kind: Some("SSD".to_owned()), value: Some(2) };
         let ssds = GenericResource { discrete_resource_spec: Some(ssds), ..GenericResource::default() };
-        told.change(&Advertised { generic_resources: Some(vec![ssds]), ..Advertised::default() }).unwrap();
+        told.apply_changes(&Advertised { generic_resources: Some(vec![ssds]), ..Advertised::default() }).unwrap();
         let labels = BTreeMap::from([("disk".to_owned(), "ssd".to_owned())]);
-        told.change(&Advertised { engine_labels: Some(labels.clone()), ..Advertised::default() }).unwrap();
+        told.apply_changes(&Advertised { engine_labels: Some(labels.clone()), ..Advertised::default() }).unwrap();
         assert_eq!((told.resources().generic["SSD"], &told.labels), (2, &labels));
-        told.change(&Advertised { generic_resources: Some(Vec::new()), ..Advertised::default() }).unwrap();
+        told.apply_changes(&Advertised { generic_resources: Some(Vec::new()), ..Advertised::default() }).unwrap();
         assert_eq!((told.resources(), &told.labels), (Resources::default(), &labels));
     }
 }

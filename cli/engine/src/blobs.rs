@@ -15,7 +15,7 @@ use skep_common::names::natural_order;
 use crate::client::Swarm;
 use crate::docker::blob::{self as docker, ContentVersion, Data};
 use crate::docker::mount::Driver;
-use crate::docker::{refuse, refuse_all};
+use crate::docker::{reject_if_set, reject_unknown_fields};
 use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::template::{self, Lookup};
@@ -38,7 +38,7 @@ impl ListBlobs {
         self.filters.accept(&["id", "label", "name", "names"])
     }
 
-    fn wants(&self, blob: &docker::Blob) -> bool {
+    fn matches(&self, blob: &docker::Blob) -> bool {
         let empty = BTreeMap::new();
         self.filters.any("id", |id| blob.id.starts_with(id))
             && self.filters.any("name", |name| blob.name().starts_with(name))
@@ -80,7 +80,7 @@ impl Swarm {
     /// [`crate::ErrorKind::BadArgument`] for an invalid name or too much data, [`crate::ErrorKind::Conflict`] for a
     /// name that is taken, [`crate::ErrorKind::NotSupported`] for a driver.
     pub async fn create_blob(&self, kind: BlobKind, spec: &docker::BlobSpec) -> Result<String> {
-        Ok(self.client().create_blob(wanted(kind, spec)?).await?.id)
+        Ok(self.client().create_blob(to_create_request(kind, spec)?).await?.id)
     }
 
     /// One secret or config, by id, name, or the beginning of an id.
@@ -89,7 +89,7 @@ impl Swarm {
     /// [`crate::ErrorKind::NotFound`].
     pub async fn blob(&self, kind: BlobKind, name: &str) -> Result<docker::Blob> {
         let request = GetBlobRequest { kind: kind.into(), r#ref: name.to_owned() };
-        Ok(shape(&self.client().get_blob(request).await?.blob.unwrap_or_default()))
+        Ok(to_docker_blob(&self.client().get_blob(request).await?.blob.unwrap_or_default()))
     }
 
     /// The secrets or configs that are asked for, by name.
@@ -99,8 +99,8 @@ impl Swarm {
     pub async fn list_blobs(&self, kind: BlobKind, request: &ListBlobs) -> Result<Vec<docker::Blob>> {
         request.check()?;
         let listed = self.client().list_blobs(ListBlobsRequest { kind: kind.into() }).await?;
-        let mut blobs: Vec<docker::Blob> = listed.blobs.iter().map(shape).collect();
-        blobs.retain(|blob| request.wants(blob));
+        let mut blobs: Vec<docker::Blob> = listed.blobs.iter().map(to_docker_blob).collect();
+        blobs.retain(|blob| request.matches(blob));
         blobs.sort_by(|a, b| natural_order(a.name(), b.name()));
         Ok(blobs)
     }
@@ -140,9 +140,9 @@ impl Swarm {
         version: u64,
         spec: &docker::BlobSpec,
     ) -> Result<NewVersion> {
-        refuse_unknown(spec)?;
+        reject_unsupported_fields(spec)?;
         let blob = self.blob(kind, name).await?;
-        Ok(self.client().update_blob(respecified(kind, &blob, version, spec)?).await?.into())
+        Ok(self.client().update_blob(to_update_request(kind, &blob, version, spec)?).await?.into())
     }
 
     /// Rolls the content back to `version`, or to the one before the current version.
@@ -198,9 +198,9 @@ impl Swarm {
     }
 }
 
-fn refuse_unknown(spec: &docker::BlobSpec) -> Result<()> {
-    refuse_all(&spec.other)?;
-    refuse("Driver", &spec.driver)
+fn reject_unsupported_fields(spec: &docker::BlobSpec) -> Result<()> {
+    reject_unknown_fields(&spec.other)?;
+    reject_if_set("Driver", &spec.driver)
 }
 
 fn annotations(spec: &docker::BlobSpec) -> Annotations {
@@ -216,8 +216,8 @@ fn template_driver(spec: &docker::BlobSpec) -> String {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
-pub(crate) fn wanted(kind: BlobKind, spec: &docker::BlobSpec) -> Result<CreateBlobRequest> {
-    refuse_unknown(spec)?;
+pub(crate) fn to_create_request(kind: BlobKind, spec: &docker::BlobSpec) -> Result<CreateBlobRequest> {
+    reject_unsupported_fields(spec)?;
     if spec.templating.is_some() {
         check_template(kind, &spec.data.clone().unwrap_or_default().0)?;
     }
@@ -233,7 +233,7 @@ pub(crate) fn wanted(kind: BlobKind, spec: &docker::BlobSpec) -> Result<CreateBl
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
-pub(crate) fn respecified(
+pub(crate) fn to_update_request(
     kind: BlobKind,
     present: &docker::Blob,
     version: u64,
@@ -271,7 +271,7 @@ fn check_template(kind: BlobKind, data: &[u8]) -> Result<()> {
     }
 }
 
-fn shape(blob: &Blob) -> docker::Blob {
+fn to_docker_blob(blob: &Blob) -> docker::Blob {
     let meta = blob.meta.unwrap_or_default();
     let annotations = blob.annotations.clone().unwrap_or_default();
     let time = |nanoseconds| rfc3339(timestamp(nanoseconds));
@@ -310,14 +310,15 @@ mod tests {
             let mut request = ListBlobs::default();
             request.filters.add(key, value);
             request.check().unwrap();
-            assert_eq!(request.wants(&blob), expected, "{key}={value}");
+            assert_eq!(request.matches(&blob), expected, "{key}={value}");
         }
     }
 
     #[test]
     fn what_is_not_known_is_refused_by_name() {
-        let refused =
-            |body: &str| refuse_unknown(&serde_json::from_str(body).unwrap()).map_err(|error| error.to_string());
+        let refused = |body: &str| {
+            reject_unsupported_fields(&serde_json::from_str(body).unwrap()).map_err(|error| error.to_string())
+        };
         assert_eq!(refused(r#"{"Name":"a","Data":"","Driver":null,"Driver2":""}"#), Ok(()));
         assert_eq!(refused(r#"{"Expires":5}"#), Err("Expires is not supported: 5".to_owned()));
     }

@@ -42,7 +42,7 @@ pub struct Swarm {
 }
 
 /// Converts a cluster error, replacing the message of a not-found error.
-pub(crate) fn unless_missing(error: skep_cluster::Error, missing: impl FnOnce() -> String) -> Error {
+pub(crate) fn map_not_found(error: skep_cluster::Error, missing: impl FnOnce() -> String) -> Error {
     match error.kind() {
         ErrorKind::NotFound => Error::not_found(missing()),
         _ => error.into(),

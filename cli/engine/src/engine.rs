@@ -9,7 +9,7 @@ use skep_runtime::{Roots, Runtime};
 use crate::error::{Error, Result};
 
 /// The minimum interval between checks of the containers' firewall rules: one command gets the runtime many times.
-const LOOKED: Duration = Duration::from_millis(100);
+const RULE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One node, as its users see it. Cheap to make and to clone; holds nothing open.
 #[derive(Debug, Clone)]
@@ -53,15 +53,15 @@ impl Engine {
                 self.runtime.get_or_init(|| opened)
             }
         };
-        if self.is_time_to_look() {
+        if self.is_rule_check_due() {
             runtime.net().restore_rules();
         }
         Ok(runtime.clone())
     }
 
-    fn is_time_to_look(&self) -> bool {
+    fn is_rule_check_due(&self) -> bool {
         let mut looked = self.looked.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_time = looked.is_none_or(|looked| looked.elapsed() > LOOKED);
+        let is_time = looked.is_none_or(|looked| looked.elapsed() > RULE_CHECK_INTERVAL);
         if is_time {
             *looked = Some(Instant::now());
         }

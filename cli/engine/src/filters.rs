@@ -62,7 +62,7 @@ impl Filters {
     }
 
     /// Whether `label` holds for these labels and `label!`, if it is given, does not.
-    pub(crate) fn labels_wanted(&self, labels: &BTreeMap<String, String>) -> bool {
+    pub(crate) fn matches_label_filters(&self, labels: &BTreeMap<String, String>) -> bool {
         self.labels("label", labels) && (self.values("label!").is_empty() || !self.labels("label!", labels))
     }
 
@@ -84,7 +84,7 @@ impl Filters {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] if the value is not a boolean.
     pub fn flag(&self, key: &str) -> Result<Option<bool>> {
-        self.values(key).first().map(|value| boolean(value).ok_or_else(|| invalid(key, value))).transpose()
+        self.values(key).first().map(|value| parse_go_bool(value).ok_or_else(|| invalid(key, value))).transpose()
     }
 
     /// Refuses values of a key that are not among those that exist.
@@ -112,12 +112,18 @@ fn invalid(key: &str, value: &str) -> Error {
 }
 
 /// Parses a boolean as Go's `strconv.ParseBool` does.
-pub fn boolean(text: &str) -> Option<bool> {
+pub fn parse_go_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
         _ => None,
     }
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `parse_go_bool`")]
+pub fn boolean(text: &str) -> Option<bool> {
+    parse_go_bool(text)
 }
 
 /// What [`Filters::names`] lets through.

@@ -15,23 +15,23 @@ pub(crate) fn machine_id() -> String {
 
 /// The name of its distribution (os-release(5)).
 pub(crate) fn operating_system() -> String {
-    release("PRETTY_NAME=").unwrap_or_else(|| "Linux".to_owned())
+    os_release_value("PRETTY_NAME=").unwrap_or_else(|| "Linux".to_owned())
 }
 
 /// The version of its distribution; nothing where it has none.
 pub(crate) fn operating_system_version() -> String {
-    release("VERSION_ID=").unwrap_or_default()
+    os_release_value("VERSION_ID=").unwrap_or_default()
 }
 
 /// A line of os-release(5).
-fn release(key: &str) -> Option<String> {
+fn os_release_value(key: &str) -> Option<String> {
     let text = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
     text.lines().find_map(|line| line.strip_prefix(key)).map(|value| value.trim_matches('"').to_owned())
 }
 
 /// Whether the memory of containers can be limited together with their swap. Kernels with version 1 only do it when told to
 /// at boot.
-pub(crate) fn limits_swap() -> bool {
+pub(crate) fn supports_swap_limit() -> bool {
     cgroup_version() == "2" || std::path::Path::new("/sys/fs/cgroup/memory/memory.memsw.limit_in_bytes").exists()
 }
 

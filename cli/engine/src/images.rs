@@ -29,16 +29,18 @@ pub use self::commit::{CommitContainer, ImportImage};
 pub use self::distribution::Distribution;
 pub use self::list::ListImages;
 pub use self::registry::SearchImages;
-use crate::blocking::aside;
-use crate::convert::container::set;
+use crate::blocking::run_blocking;
+use crate::convert::container::to_go_set;
 use crate::docker::create::HealthConfig;
 use crate::docker::image as docker;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
-use crate::time::{moment, rfc3339};
+use crate::time::{parse_time_arg, rfc3339};
+#[allow(deprecated)]
+pub use skep_buildkit::BuildNews;
 pub use skep_buildkit::{
-    BuildKit, BuildNews, BuildPlace, BuildRelay, BuildResult, BuildSecret, BuildSession, BuildStep, BuildTarget,
+    BuildKit, BuildPlace, BuildProgress, BuildRelay, BuildResult, BuildSecret, BuildSession, BuildStep, BuildTarget,
     StepCount, StepOutput,
 };
 
@@ -197,7 +199,7 @@ impl Engine {
             Err(StoreError::NotFound { .. }) => return Ok(false),
             Err(error) => return Err(error.into()),
         };
-        let asked = runtime.images().asked_at(&image.id);
+        let asked = runtime.images().last_checked_at(&image.id);
         Ok(asked.is_none_or(|asked| {
             Duration::try_from(Timestamp::now().duration_since(asked)).is_ok_and(|passed| passed > age)
         }))
@@ -214,7 +216,7 @@ impl Engine {
         progress: &dyn Progress,
     ) -> Result<Pulled> {
         let engine = self.clone();
-        let runtime = aside(move || engine.runtime()).await?;
+        let runtime = run_blocking(move || engine.runtime()).await?;
         Ok(pull(&runtime, reference, options, progress).await?)
     }
 
@@ -226,7 +228,7 @@ impl Engine {
         let runtime = self.runtime()?;
         let image = runtime.images().resolve(name)?;
         platform.require(name, &image)?;
-        Ok(shape(&image, runtime.images().asked_at(&image.id)))
+        Ok(to_docker_image(&image, runtime.images().last_checked_at(&image.id)))
     }
 
     /// Gives an image another name.
@@ -253,8 +255,8 @@ impl Engine {
         let known: Vec<Image> = runtime.images().resolve(name).into_iter().collect();
         known.iter().try_for_each(|image| platform.require(name, image))?;
         let removed = runtime.images().remove(name, force, &|image| runtime.image_users(image))?;
-        tell_removal(&runtime, &known, &removed);
-        Ok(removed.into_iter().map(deleted).collect())
+        journal_removal(&runtime, &known, &removed);
+        Ok(removed.into_iter().map(to_docker_deleted).collect())
     }
 
     /// Removes images that no container uses.
@@ -265,25 +267,25 @@ impl Engine {
         let all = request.all()?;
         let runtime = self.runtime()?;
         let now = Timestamp::now();
-        let until = request.filters.values("until").first().map(|text| moment(text, now)).transpose()?;
+        let until = request.filters.values("until").first().map(|text| parse_time_arg(text, now)).transpose()?;
         let known = runtime.images().list()?;
         let is_meant = |image: &Image| {
             until.is_none_or(|until| image.created.is_some_and(|created| created < until))
-                && request.filters.labels_wanted(&image.config.labels)
+                && request.filters.matches_label_filters(&image.config.labels)
         };
         // A damaged image has no metadata, so it is pruned only if no filter needs any.
         let takes_any = ["until", "label", "label!"].iter().all(|key| request.filters.values(key).is_empty());
         let is_meant = |id: &ImageId| takes_any || known.iter().any(|image| image.id == *id && is_meant(image));
         let sizes: Vec<(String, u64)> = known.iter().map(|image| (image.id.to_string(), image.size)).collect();
         let removed = runtime.images().prune_among(all, &is_meant, &|image| runtime.image_users(image))?;
-        tell_removal(&runtime, &known, &removed);
+        journal_removal(&runtime, &known, &removed);
         let size = |removed: &Removed| match removed {
             Removed::Deleted(id) => sizes.iter().find(|(other, _)| other == id).map(|(_, size)| *size),
             Removed::Untagged(_) => None,
         };
         let space_reclaimed = removed.iter().filter_map(size).sum();
         runtime.journal().pruned(Subject::Image, space_reclaimed);
-        Ok(PrunedImages { images_deleted: removed.into_iter().map(deleted).collect(), space_reclaimed })
+        Ok(PrunedImages { images_deleted: removed.into_iter().map(to_docker_deleted).collect(), space_reclaimed })
     }
 }
 
@@ -299,12 +301,12 @@ pub(crate) async fn pull(
 ) -> Result<Pulled, PullError> {
     let pulled = skep_image::pull(runtime.images(), reference, options, progress).await?;
     let (runtime, reference, id) = (runtime.clone(), reference.clone(), pulled.id);
-    let told = aside(move || {
+    let told = run_blocking(move || {
         let labels = runtime.images().image(&id)?.config.labels;
         runtime.journal().image("pull", &reference.familiar(), &reference.familiar_name(), &labels);
         // A reference by digest never becomes stale.
         if reference.digest().is_none() {
-            runtime.images().set_asked_at(&id, Timestamp::now())?;
+            runtime.images().set_last_checked_at(&id, Timestamp::now())?;
         }
         Ok(())
     });
@@ -314,10 +316,10 @@ pub(crate) async fn pull(
 }
 
 /// Writes `untag` and `delete` events for the `known` images to the journal.
-fn tell_removal(runtime: &Runtime, known: &[Image], removed: &[Removed]) {
+fn journal_removal(runtime: &Runtime, known: &[Image], removed: &[Removed]) {
     for removed in removed {
         let (action, image) = match removed {
-            Removed::Untagged(name) => ("untag", known.iter().find(|image| goes_by(image, name))),
+            Removed::Untagged(name) => ("untag", known.iter().find(|image| has_reference(image, name))),
             // Layers go, too, of which there are no events.
             Removed::Deleted(id) => ("delete", known.iter().find(|image| image.id.to_string() == *id)),
         };
@@ -328,18 +330,18 @@ fn tell_removal(runtime: &Runtime, known: &[Image], removed: &[Removed]) {
     }
 }
 
-fn goes_by(image: &Image, name: &str) -> bool {
+fn has_reference(image: &Image, name: &str) -> bool {
     image.references.iter().chain(&image.repo_digests).any(|reference| reference.familiar() == name)
 }
 
-fn deleted(removed: Removed) -> docker::Deleted {
+fn to_docker_deleted(removed: Removed) -> docker::Deleted {
     match removed {
         Removed::Untagged(name) => docker::Deleted::Untagged(name),
         Removed::Deleted(id) => docker::Deleted::Deleted(id),
     }
 }
 
-fn shape(image: &Image, asked: Option<Timestamp>) -> docker::Image {
+fn to_docker_image(image: &Image, asked: Option<Timestamp>) -> docker::Image {
     let digests = image.repo_digests.iter().filter_map(digest_name).collect();
     docker::Image {
         id: image.id.to_string(),
@@ -349,7 +351,7 @@ fn shape(image: &Image, asked: Option<Timestamp>) -> docker::Image {
         created: rfc3339(image.created),
         author: image.author.clone().unwrap_or_default(),
         comment: image.history.last().and_then(|step| step.comment.clone()).unwrap_or_default(),
-        config: config(&image.config),
+        config: to_docker_config(&image.config),
         architecture: image.architecture.clone(),
         variant: Some(image.variant.clone().unwrap_or_default()),
         os: image.os.clone(),
@@ -377,9 +379,9 @@ fn digest_name(name: &Reference) -> Option<String> {
     name.digest().map(|digest| format!("{}@{digest}", name.familiar_name()))
 }
 
-fn config(config: &ImageConfig) -> docker::Config {
+fn to_docker_config(config: &ImageConfig) -> docker::Config {
     let list = |words: &[String]| Some((!words.is_empty()).then(|| words.to_vec()));
-    let names = |names: &[String]| Some((!names.is_empty()).then(|| set(names)));
+    let names = |names: &[String]| Some((!names.is_empty()).then(|| to_go_set(names)));
     let health = config.healthcheck.as_ref().map(|check| HealthConfig {
         test: Some(check.test.clone()),
         interval: Some(check.interval_ns),

@@ -12,7 +12,7 @@ use skep_runtime::state::Status;
 use skep_runtime::{LOG_DRIVERS, Runtime};
 
 pub use self::daemon::daemon_version;
-use crate::convert::ca::told;
+use crate::convert::ca::to_docker_external_ca;
 use crate::docker::API_VERSION;
 use crate::docker::info::Component;
 use crate::docker::info::{DiscoveredDevice, Info, Peer, SwarmInfo, Version};
@@ -80,7 +80,7 @@ impl Engine {
             mem_total: host::memory_bytes(),
             name: text(host.as_ref().map(|host| host.nodename())),
             server_version: DOCKER_VERSION.to_owned(),
-            swarm: inactive(),
+            swarm: inactive_swarm_info(),
             security_options: security_options(&runtime),
             cdi_spec_dirs: Some(roots.device_directories().map(|path| path.to_string_lossy().into_owned()).to_vec()),
             discovered_devices: Some(discovered).filter(|found| !found.is_empty()),
@@ -96,7 +96,7 @@ impl Engine {
     /// This node's part in a swarm.
     pub async fn swarm_info(&self) -> SwarmInfo {
         if !self.is_in_swarm() {
-            return inactive();
+            return inactive_swarm_info();
         }
         let asked = async { self.swarm().await?.info().await };
         match asked.await {
@@ -139,7 +139,7 @@ fn warnings(runtime: &Runtime, devices: &Devices) -> Vec<String> {
     let findings = runtime.net().diagnose().unwrap_or_default();
     let findings = findings.iter().map(|finding| format!("{} ({})", finding.problem, finding.remedy));
     let problems = devices.problems().iter().map(|problem| format!("CDI: {problem}"));
-    findings.chain(problems).chain(runtime.unheeded_settings()).collect()
+    findings.chain(problems).chain(runtime.ignored_docker_settings()).collect()
 }
 
 /// What is compiled in, under docker's names for it.
@@ -150,12 +150,12 @@ pub(crate) fn plugins() -> Map<String, Value> {
     all.map(|(name, drivers)| (name.to_owned(), drivers)).collect()
 }
 
-fn inactive() -> SwarmInfo {
+fn inactive_swarm_info() -> SwarmInfo {
     SwarmInfo { local_node_state: "inactive".to_owned(), ..SwarmInfo::default() }
 }
 
 /// This node's part in a swarm, as its agent tells it.
-pub(crate) fn of_agent(info: &InfoResponse) -> SwarmInfo {
+pub(crate) fn to_docker_swarm_info(info: &InfoResponse) -> SwarmInfo {
     let state = match info.state() {
         LocalState::Inactive => "inactive",
         LocalState::Pending => "pending",
@@ -184,7 +184,7 @@ pub(crate) fn of_agent(info: &InfoResponse) -> SwarmInfo {
             id: info.cluster_id.clone(),
             spec: (!info.external_cas.is_empty()).then(|| docker_swarm::SwarmSpec {
                 ca_config: docker_swarm::CaConfig {
-                    external_cas: Some(info.external_cas.iter().map(told).collect()),
+                    external_cas: Some(info.external_cas.iter().map(to_docker_external_ca).collect()),
                     ..docker_swarm::CaConfig::default()
                 },
                 ..docker_swarm::SwarmSpec::default()

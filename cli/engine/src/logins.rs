@@ -47,10 +47,16 @@ pub struct LoggedOut {
 ///
 /// # Errors
 /// The registry name is invalid, or a credentials file cannot be read.
-pub fn kept_login(server: Option<&str>, environment: &Environment) -> Result<Option<Login>> {
-    let kept = skep_image::kept_login(server, &CredentialFiles::for_environment(environment))?;
+pub fn stored_login(server: Option<&str>, environment: &Environment) -> Result<Option<Login>> {
+    let kept = skep_image::stored_login(server, &CredentialFiles::for_environment(environment))?;
     let server = server.map(str::to_owned);
     Ok(kept.map(|kept| Login { username: kept.username, password: kept.password, server }))
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `stored_login`")]
+pub fn kept_login(server: Option<&str>, environment: &Environment) -> Result<Option<Login>> {
+    stored_login(server, environment)
 }
 
 /// Checks a user and a password with a registry, and keeps them.

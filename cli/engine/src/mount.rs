@@ -146,7 +146,7 @@ pub fn check(mount: &MountSpec) -> Result<(), String> {
 ///
 /// # Errors
 /// What to use in another's place.
-pub(crate) fn check_driver(name: &str) -> Result<(), String> {
+pub(crate) fn validate_volume_driver(name: &str) -> Result<(), String> {
     match name {
         "" | "local" => Ok(()),
         _ => Err(format!(
@@ -223,7 +223,7 @@ pub(crate) fn to_runtime(spec: &MountSpec) -> Result<RuntimeMount, String> {
             relabel: spec.relabel.clone(),
         },
         Kind::Volume => {
-            check_driver(&spec.volume_driver)?;
+            validate_volume_driver(&spec.volume_driver)?;
             RuntimeMountType::Volume {
                 name: spec.source.clone(),
                 no_copy: spec.no_copy,

@@ -22,16 +22,18 @@ pub use self::list::{ListNetworks, ListedNetworks, is_builtin};
 pub use self::remove::{PruneNetworks, PrunedNetworks};
 pub use self::status::{Status, status};
 use crate::ErrorKind;
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
+#[allow(deprecated)]
 pub use crate::containers::connect::Joining;
+pub use crate::containers::connect::PendingConnection;
 pub(crate) use crate::convert::network::{BRIDGE_OPTION, VXLAN_OPTION};
 use crate::docker::network::{CreateRequest, IpamConfig as IpamPool, Network};
-use crate::docker::{refuse, refuse_all};
+use crate::docker::{reject_if_set, reject_unknown_fields};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
 /// The timeout for asking the swarm whether a name is taken. Local networks can be created without its response.
-const NAME_PATIENCE: Duration = Duration::from_secs(2);
+const NAME_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Engine {
     /// Rejects a name that a local and a swarm network would share: containers would resolve it to one network,
@@ -45,11 +47,17 @@ impl Engine {
         }
         let name = request.name.as_str();
         let is_taken = if request.driver == "overlay" || request.scope.as_deref() == Some("swarm") {
-            let own = self.view(name).await.ok().flatten().filter(is_own).and_then(|view| view.definition);
+            let own = self
+                .local_network_view_async(name)
+                .await
+                .ok()
+                .flatten()
+                .filter(is_local_scope)
+                .and_then(|view| view.definition);
             own.is_some_and(|network| network.name == name && network.has_names())
         } else {
-            let asked = tokio::time::timeout(NAME_PATIENCE, self.ask_about(name.to_owned())).await;
-            matches!(asked, Ok(Ok(answer)) if answer.network.as_ref().is_some_and(|it| network::listed(it).name == name))
+            let asked = tokio::time::timeout(NAME_CHECK_TIMEOUT, self.get_swarm_network(name.to_owned())).await;
+            matches!(asked, Ok(Ok(answer)) if answer.network.as_ref().is_some_and(|it| network::from_swarm_network(it).name == name))
         };
         match is_taken {
             true => Err(Error::conflict(format!("network with name {name} already exists"))),
@@ -65,7 +73,7 @@ impl Engine {
     pub async fn create_network(&self, request: &CreateRequest) -> Result<String> {
         self.check_network_name(request).await?;
         let (engine, asked) = (self.clone(), request.clone());
-        match aside(move || engine.begin_network(&asked)).await? {
+        match run_blocking(move || engine.create_network_blocking(&asked)).await? {
             Some(id) => Ok(id),
             None => self.create_overlay(request).await,
         }
@@ -76,24 +84,30 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Self::create_network`].
+    pub fn create_network_blocking(&self, request: &CreateRequest) -> Result<Option<String>> {
+        self.create_local_network(request, false)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `create_network_blocking`")]
     pub fn begin_network(&self, request: &CreateRequest) -> Result<Option<String>> {
-        self.make_network(request, false)
+        self.create_network_blocking(request)
     }
 
     /// Creates a network migrated from another engine on this host, which still holds its addresses.
     ///
     /// # Errors
     /// As [`Self::create_network`].
-    pub(crate) async fn bring_network(&self, request: &CreateRequest) -> Result<String> {
+    pub(crate) async fn migrate_network(&self, request: &CreateRequest) -> Result<String> {
         let (engine, asked) = (self.clone(), request.clone());
-        match aside(move || engine.make_network(&asked, true)).await? {
+        match run_blocking(move || engine.create_local_network(&asked, true)).await? {
             Some(id) => Ok(id),
             None => self.create_overlay(request).await,
         }
     }
 
-    fn make_network(&self, request: &CreateRequest, moves_here: bool) -> Result<Option<String>> {
-        refuse_unknown(request)?;
+    fn create_local_network(&self, request: &CreateRequest, moves_here: bool) -> Result<Option<String>> {
+        reject_unsupported(request)?;
         let driver = if request.driver.is_empty() { "bridge" } else { request.driver.as_str() };
         // A config-only network is always local: as in Docker, driver and scope are ignored.
         let (driver, scope) = match request.config_only {
@@ -108,7 +122,7 @@ impl Engine {
                  --config-only, and name them by --config-from; or take the driver overlay"
             ))),
             ("bridge" | "macvlan" | "ipvlan", _) => {
-                let spec = NetworkSpec { moves_here, ..of_machine(request, driver)? };
+                let spec = NetworkSpec { moves_here, ..to_local_spec(request, driver)? };
                 // Its address pools would be ignored in silence.
                 skep_common::daemon_json::read().map_err(|error| Error::bad_argument(error.to_string()))?;
                 let runtime = self.runtime()?;
@@ -130,7 +144,7 @@ impl Engine {
     /// # Errors
     /// [`ErrorKind::BadArgument`], or what the swarm says.
     pub async fn create_overlay(&self, request: &CreateRequest) -> Result<String> {
-        let asked = overlay(request)?;
+        let asked = to_overlay_request(request)?;
         Ok(self.agent().await?.create_network(asked).await?.network.unwrap_or_default().id)
     }
 
@@ -140,7 +154,7 @@ impl Engine {
     /// [`ErrorKind::NotFound`], or the swarm cannot be asked about one that this machine does not carry.
     pub async fn inspect_network(&self, name: &str) -> Result<Network> {
         let (engine, asked) = (self.clone(), name.to_owned());
-        match aside(move || engine.begin_network_inspection(&asked)).await? {
+        match run_blocking(move || engine.inspect_network_blocking(&asked)).await? {
             Some(network) => Ok(network),
             None => self.inspect_overlay(name).await,
         }
@@ -151,17 +165,24 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Self::inspect_network`].
-    pub fn begin_network_inspection(&self, name: &str) -> Result<Option<Network>> {
-        match self.machine_network(name)? {
+    pub fn inspect_network_blocking(&self, name: &str) -> Result<Option<Network>> {
+        match self.local_network_view(name)? {
             Some(view)
-                if is_own(&view) && view.definition.as_ref().is_some_and(|network| is_certain(network, name)) =>
+                if is_local_scope(&view)
+                    && view.definition.as_ref().is_some_and(|network| is_unambiguously_local(network, name)) =>
             {
-                Ok(Some(network::of_machine(&view)))
+                Ok(Some(network::from_local_view(&view)))
             }
             _ if self.is_in_swarm() => Ok(None),
-            Some(view) => Ok(Some(network::of_machine(&view))),
+            Some(view) => Ok(Some(network::from_local_view(&view))),
             None => Err(not_found(name)),
         }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `inspect_network_blocking`")]
+    pub fn begin_network_inspection(&self, name: &str) -> Result<Option<Network>> {
+        self.inspect_network_blocking(name)
     }
 
     /// A network of the swarm: what the swarm knows, or else what this machine carries of it.
@@ -169,14 +190,16 @@ impl Engine {
     /// # Errors
     /// As [`Self::inspect_network`].
     pub async fn inspect_overlay(&self, name: &str) -> Result<Network> {
-        match self.meant_network(name).await {
-            Ok(Meant::Machines(view)) => Ok(network::of_machine(&view)),
-            Ok(Meant::Swarms(answer)) => {
+        match self.resolve_network(name).await {
+            Ok(ResolvedNetwork::Machines(view)) => Ok(network::from_local_view(&view)),
+            Ok(ResolvedNetwork::Swarms(answer)) => {
                 let id = answer.network.as_ref().map_or("", |network| &network.id);
-                Ok(network::of_swarm(&answer, self.view(id).await?.as_ref()))
+                Ok(network::swarm_network_to_docker(&answer, self.local_network_view_async(id).await?.as_ref()))
             }
             // A worker cannot ask, but knows what it carries.
-            Err(error) => self.view(name).await?.map(|view| network::of_machine(&view)).ok_or(error),
+            Err(error) => {
+                self.local_network_view_async(name).await?.map(|view| network::from_local_view(&view)).ok_or(error)
+            }
         }
     }
 
@@ -185,31 +208,33 @@ impl Engine {
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] where ids of both begin with it, or the swarm cannot be asked.
-    pub(crate) async fn meant_network(&self, name: &str) -> Result<Meant> {
-        let local = self.view(name).await?.filter(is_own);
-        match (self.ask_about(name.to_owned()).await, local) {
+    pub(crate) async fn resolve_network(&self, name: &str) -> Result<ResolvedNetwork> {
+        let local = self.local_network_view_async(name).await?.filter(is_local_scope);
+        match (self.get_swarm_network(name.to_owned()).await, local) {
             (Err(error), Some(view)) if error.kind() == ErrorKind::NotAManager && has_name(&view, name) => {
-                Ok(Meant::Machines(Box::new(view)))
+                Ok(ResolvedNetwork::Machines(Box::new(view)))
             }
-            (Ok(answer), Some(view)) if !is_called(&answer, name) && has_name(&view, name) => {
-                Ok(Meant::Machines(Box::new(view)))
+            (Ok(answer), Some(view)) if !matches_id_or_name(&answer, name) && has_name(&view, name) => {
+                Ok(ResolvedNetwork::Machines(Box::new(view)))
             }
-            (Ok(answer), Some(_)) if !is_called(&answer, name) => {
+            (Ok(answer), Some(_)) if !matches_id_or_name(&answer, name) => {
                 Err(Error::bad_argument(format!("network {name} is ambiguous (2 matches found based on ID prefix)")))
             }
-            (Ok(answer), _) => Ok(Meant::Swarms(Box::new(answer))),
-            (Err(error), Some(view)) if error.kind() == ErrorKind::NotFound => Ok(Meant::Machines(Box::new(view))),
+            (Ok(answer), _) => Ok(ResolvedNetwork::Swarms(Box::new(answer))),
+            (Err(error), Some(view)) if error.kind() == ErrorKind::NotFound => {
+                Ok(ResolvedNetwork::Machines(Box::new(view)))
+            }
             (Err(error), None) if error.kind() == ErrorKind::NotFound => Err(not_found(name)),
             (Err(error), _) => Err(error),
         }
     }
 
-    async fn view(&self, name: &str) -> Result<Option<NetworkView>> {
+    async fn local_network_view_async(&self, name: &str) -> Result<Option<NetworkView>> {
         let (engine, asked) = (self.clone(), name.to_owned());
-        aside(move || engine.machine_network(&asked)).await
+        run_blocking(move || engine.local_network_view(&asked)).await
     }
 
-    fn machine_network(&self, name: &str) -> Result<Option<NetworkView>> {
+    fn local_network_view(&self, name: &str) -> Result<Option<NetworkView>> {
         match self.runtime()?.net().inspect_network(name) {
             Ok(view) => Ok(Some(view)),
             Err(skep_net::Error::NetworkNotFound { .. }) => Ok(None),
@@ -217,7 +242,7 @@ impl Engine {
         }
     }
 
-    async fn ask_about(&self, name: String) -> Result<GetNetworkResponse> {
+    async fn get_swarm_network(&self, name: String) -> Result<GetNetworkResponse> {
         Ok(self.agent().await?.get_network(GetNetworkRequest { r#ref: name }).await?)
     }
 }
@@ -226,13 +251,13 @@ impl Engine {
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
-pub(crate) fn overlay(request: &CreateRequest) -> Result<CreateNetworkRequest> {
+pub(crate) fn to_overlay_request(request: &CreateRequest) -> Result<CreateNetworkRequest> {
     if request.enable_ipv4 == Some(false) {
         let words =
             "IPv4 cannot be disabled in a Swarm scoped network: its IPv6 addresses are derived from the IPv4 ones";
         return Err(Error::new(ErrorKind::NotSupported, words));
     }
-    let Pools { ipv4, ipv6 } = pools(request)?;
+    let Pools { ipv4, ipv6 } = parse_pools(request)?;
     if ipv6.as_ref().is_some_and(|pool| Ipv6Pool { subnet: pool.subnet, ..Ipv6Pool::default() } != *pool) {
         return Err(Error::bad_argument(
             "on an overlay the IPv6 addresses follow from the IPv4 addresses: leave out the IPv6 gateway, range and \
@@ -262,31 +287,31 @@ pub(crate) fn overlay(request: &CreateRequest) -> Result<CreateNetworkRequest> {
 }
 
 /// Whose network a name stands for.
-pub(crate) enum Meant {
+pub(crate) enum ResolvedNetwork {
     Machines(Box<NetworkView>),
     Swarms(Box<GetNetworkResponse>),
 }
 
 /// Whether it is this machine's alone, and not its part of one of the swarm's.
-fn is_own(view: &NetworkView) -> bool {
+fn is_local_scope(view: &NetworkView) -> bool {
     view.definition.as_ref().is_some_and(|network| !network.is_swarms)
 }
 
 /// Whether `name` means this local network whatever the swarm has: it is the network's id, or its name and not in the form of
 /// a swarm network's id, which would win over a name.
-pub(crate) fn is_certain(network: &NetworkDefinition, name: &str) -> bool {
+pub(crate) fn is_unambiguously_local(network: &NetworkDefinition, name: &str) -> bool {
     const SWARM_ID_LENGTH: usize = 25;
     let is_base36 = name.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase());
-    network.is_called(name) && !(name.len() == SWARM_ID_LENGTH && is_base36)
+    network.matches_name_or_id(name) && !(name.len() == SWARM_ID_LENGTH && is_base36)
 }
 
 fn has_name(view: &NetworkView, name: &str) -> bool {
     view.definition.as_ref().is_some_and(|network| network.name == name)
 }
 
-fn is_called(answer: &GetNetworkResponse, name: &str) -> bool {
+fn matches_id_or_name(answer: &GetNetworkResponse, name: &str) -> bool {
     let Some(network) = &answer.network else { return false };
-    network.id == name || network::listed(network).name == name
+    network.id == name || network::from_swarm_network(network).name == name
 }
 
 fn not_found(name: &str) -> Error {
@@ -294,15 +319,15 @@ fn not_found(name: &str) -> Error {
 }
 
 /// Refuses what skep's networks do not have, where it is asked for.
-fn refuse_unknown(request: &CreateRequest) -> Result<()> {
-    refuse_all(&request.other)?;
+fn reject_unsupported(request: &CreateRequest) -> Result<()> {
+    reject_unknown_fields(&request.other)?;
     let Some(ipam) = &request.ipam else { return Ok(()) };
     if let Some(option) = ipam.options.iter().flat_map(BTreeMap::keys).next() {
         let reason =
             format!("IPAM option {option} is not supported: addresses are chosen by --subnet, --ip-range and --ip");
         return Err(Error::new(ErrorKind::NotSupported, reason));
     }
-    refuse("IPAM.Driver", &Some(ipam.driver.as_str()).filter(|driver| *driver != "default"))
+    reject_if_set("IPAM.Driver", &Some(ipam.driver.as_str()).filter(|driver| *driver != "default"))
 }
 
 /// The addresses that a network is to have.
@@ -324,19 +349,19 @@ fn invalid(what: &str, text: &str) -> Error {
     Error::bad_argument(format!("invalid {what} {text}"))
 }
 
-fn given(text: &Option<String>) -> Option<String> {
+fn non_empty(text: &Option<String>) -> Option<String> {
     text.clone().filter(|text| !text.is_empty())
 }
 
-fn pools(request: &CreateRequest) -> Result<Pools> {
+fn parse_pools(request: &CreateRequest) -> Result<Pools> {
     let configs = request.ipam.iter().flat_map(|ipam| ipam.config.iter().flatten());
     let mut pools = Pools::default();
     for config in configs {
-        match read("subnet", &config.subnet)? {
+        match parse_optional("subnet", &config.subnet)? {
             Some(IpNet::V4(subnet)) => pools.ipv4.push(ipv4_pool(subnet, config)?),
-            Some(IpNet::V6(_)) if pools.ipv6.is_some() => return Err(several_subnets(&request.driver)),
+            Some(IpNet::V6(_)) if pools.ipv6.is_some() => return Err(multiple_subnets_error(&request.driver)),
             Some(IpNet::V6(subnet)) => pools.ipv6 = Some(ipv6_pool(subnet, config)?),
-            None => refuse_homeless(config)?,
+            None => reject_without_subnet(config)?,
         }
     }
     match (request.enable_ipv6.flatten(), &pools.ipv6) {
@@ -355,7 +380,7 @@ fn pools(request: &CreateRequest) -> Result<Pools> {
 }
 
 /// Of a bridge, in docker's words; the other drivers have several there.
-fn several_subnets(driver: &str) -> Error {
+fn multiple_subnets_error(driver: &str) -> Error {
     match driver {
         "" | "bridge" => Error::forbidden("bridge driver doesn't support multiple subnets"),
         "overlay" => Error::bad_argument(
@@ -366,10 +391,10 @@ fn several_subnets(driver: &str) -> Error {
 }
 
 /// Rejects a gateway, range or auxiliary address that has no subnet.
-fn refuse_homeless(config: &IpamPool) -> Result<()> {
+fn reject_without_subnet(config: &IpamPool) -> Result<()> {
     let homeless = [
-        ("gateway", given(&config.gateway).is_some()),
-        ("range", given(&config.ip_range).is_some()),
+        ("gateway", non_empty(&config.gateway).is_some()),
+        ("range", non_empty(&config.ip_range).is_some()),
         ("aux-address", config.auxiliary_addresses.iter().flatten().next().is_some()),
     ];
     match homeless.iter().find(|(_, is_given)| *is_given) {
@@ -381,27 +406,27 @@ fn refuse_homeless(config: &IpamPool) -> Result<()> {
 fn ipv4_pool(subnet: Ipv4Net, config: &IpamPool) -> Result<Ipv4Pool> {
     Ok(Ipv4Pool {
         subnet,
-        gateway: read("gateway", &config.gateway)?,
-        range: read("ip-range", &config.ip_range)?,
-        reserved: reserved(config)?,
+        gateway: parse_optional("gateway", &config.gateway)?,
+        range: parse_optional("ip-range", &config.ip_range)?,
+        reserved: parse_aux_addresses(config)?,
     })
 }
 
 fn ipv6_pool(subnet: Ipv6Net, config: &IpamPool) -> Result<Ipv6Pool> {
     Ok(Ipv6Pool {
         subnet: Some(subnet),
-        gateway: read("gateway", &config.gateway)?,
-        ip_range: read("ip-range", &config.ip_range)?,
-        reserved: reserved(config)?,
+        gateway: parse_optional("gateway", &config.gateway)?,
+        ip_range: parse_optional("ip-range", &config.ip_range)?,
+        reserved: parse_aux_addresses(config)?,
     })
 }
 
-fn read<T: FromStr>(what: &str, text: &Option<String>) -> Result<Option<T>> {
-    given(text).map(|text| text.parse().map_err(|_| invalid(what, &text))).transpose()
+fn parse_optional<T: FromStr>(what: &str, text: &Option<String>) -> Result<Option<T>> {
+    non_empty(text).map(|text| text.parse().map_err(|_| invalid(what, &text))).transpose()
 }
 
 /// The addresses of others, by what they are called.
-fn reserved<T: FromStr>(config: &IpamPool) -> Result<BTreeMap<String, T>> {
+fn parse_aux_addresses<T: FromStr>(config: &IpamPool) -> Result<BTreeMap<String, T>> {
     let all = config.auxiliary_addresses.iter().flatten();
     all.map(|(name, text)| Ok((name.clone(), text.parse().map_err(|_| invalid("aux-address", text))?))).collect()
 }
@@ -411,15 +436,15 @@ fn config_from(request: &CreateRequest) -> Option<String> {
     request.config_from.as_ref()?.as_ref().map(|source| source.network.clone()).filter(|name| !name.is_empty())
 }
 
-fn of_machine(request: &CreateRequest, driver: &str) -> Result<NetworkSpec> {
+fn to_local_spec(request: &CreateRequest, driver: &str) -> Result<NetworkSpec> {
     // `attachable` is accepted: any local container may join anyway, and Compose always sets it.
     if request.ingress {
         return Err(Error::bad_argument("--ingress is for overlay networks only: add --driver overlay"));
     }
-    let Pools { mut ipv4, ipv6 } = pools(request)?;
+    let Pools { mut ipv4, ipv6 } = parse_pools(request)?;
     let pool = ipv4.pop();
     if !ipv4.is_empty() {
-        return Err(several_subnets(driver));
+        return Err(multiple_subnets_error(driver));
     }
     Ok(NetworkSpec {
         name: request.name.clone(),
@@ -452,8 +477,8 @@ mod tests {
 
     fn read_bridge(body: &str) -> Result<NetworkSpec> {
         let request: CreateRequest = serde_json::from_str(body).unwrap();
-        refuse_unknown(&request)?;
-        of_machine(&request, "bridge")
+        reject_unsupported(&request)?;
+        to_local_spec(&request, "bridge")
     }
 
     #[test]
@@ -462,7 +487,7 @@ mod tests {
         let engine = Engine::new(skep_runtime::Roots { root, run_root, cgroup_parent: "/skep".to_owned() });
         let begun = |driver: &str| {
             let request = CreateRequest { name: "n".to_owned(), driver: driver.to_owned(), ..CreateRequest::default() };
-            engine.begin_network(&request)
+            engine.create_network_blocking(&request)
         };
         assert_eq!(begun("overlay").unwrap(), None);
         assert_eq!(begun("host").unwrap_err().kind(), ErrorKind::Forbidden);
@@ -484,7 +509,7 @@ mod tests {
     fn each_subnet_has_its_own_gateway_and_range() {
         let body = r#"{"Name":"n","Driver":"overlay","IPAM":{"Config":[{"Subnet":"10.9.0.0/24","Gateway":"10.9.0.9"},{},
             {"Subnet":"10.8.0.0/24","IPRange":"10.8.0.128/25","AuxiliaryAddresses":{"router":"10.8.0.7"}}]}}"#;
-        let pools = pools(&serde_json::from_str(body).unwrap()).unwrap();
+        let pools = parse_pools(&serde_json::from_str(body).unwrap()).unwrap();
         let [first, second] = &pools.ipv4[..] else { panic!("{} subnets", pools.ipv4.len()) };
         assert_eq!((first.gateway, first.range), (Some(Ipv4Addr::new(10, 9, 0, 9)), None));
         assert_eq!((second.gateway, second.range), (None, Some("10.8.0.128/25".parse().unwrap())));

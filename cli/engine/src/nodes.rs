@@ -12,15 +12,15 @@ use skep_common::names::natural_order;
 use crate::ErrorKind;
 use crate::client::{Role, Swarm};
 use crate::convert::ca::tls_info;
-use crate::convert::enum_names::Word;
+use crate::convert::enum_names::EnumName;
 use crate::convert::generic_resources;
-use crate::docker::{node as docker, refuse_all, service as docker_service};
+use crate::docker::{node as docker, reject_unknown_fields, service as docker_service};
 use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::time::{rfc3339, timestamp};
 
 /// How often an update is attempted if it conflicts with concurrent updates.
-const CHANGES_MAX: usize = 6;
+const UPDATE_ATTEMPTS_MAX: usize = 6;
 
 /// Which nodes are asked for.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ impl ListNodes {
         Ok(())
     }
 
-    fn wants(&self, node: &docker::Node) -> bool {
+    fn matches(&self, node: &docker::Node) -> bool {
         let empty = BTreeMap::new();
         let filters = &self.filters;
         filters.any("id", |id| node.id.starts_with(id))
@@ -78,8 +78,8 @@ impl NodeChange {
     /// # Errors
     /// [`ErrorKind::BadArgument`].
     pub fn check(&self) -> Result<()> {
-        self.availability.as_deref().map(crate::convert::enum_names::availability).transpose()?;
-        self.role.as_deref().map(role).transpose()?;
+        self.availability.as_deref().map(crate::convert::enum_names::parse_availability).transpose()?;
+        self.role.as_deref().map(parse_role).transpose()?;
         Ok(())
     }
 
@@ -101,7 +101,7 @@ impl NodeChange {
     }
 }
 
-fn role(word: &str) -> Result<NodeRole> {
+fn parse_role(word: &str) -> Result<NodeRole> {
     NodeRole::of_word(&word.to_ascii_lowercase())
         .ok_or_else(|| Error::bad_argument(format!("invalid role {word:?}, only worker and manager are supported")))
 }
@@ -117,7 +117,7 @@ impl Swarm {
             name => name.to_owned(),
         };
         let found = self.client().get_node(GetNodeRequest { r#ref: id }).await?;
-        Ok(shape(&found.node.unwrap_or_default(), &self.root().await?))
+        Ok(to_docker_node(&found.node.unwrap_or_default(), &self.root_ca().await?))
     }
 
     /// Names of nodes as the managers know them: `self` is this one.
@@ -139,8 +139,9 @@ impl Swarm {
     pub async fn list_nodes(&self, request: &ListNodes) -> Result<Vec<docker::Node>> {
         request.check()?;
         let all = self.client().list_nodes(ListNodesRequest {}).await?.nodes;
-        let root = self.root().await?;
-        let mut nodes: Vec<_> = all.iter().map(|node| shape(node, &root)).filter(|node| request.wants(node)).collect();
+        let root = self.root_ca().await?;
+        let mut nodes: Vec<_> =
+            all.iter().map(|node| to_docker_node(node, &root)).filter(|node| request.matches(node)).collect();
         nodes.sort_by(|a, b| natural_order(a.hostname(), b.hostname()).then_with(|| a.id.cmp(&b.id)));
         Ok(nodes)
     }
@@ -150,7 +151,7 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`], [`ErrorKind::OutOfSequence`] for an older version.
     pub async fn update_node(&self, id: &str, version: u64, request: &docker::NodeSpec) -> Result<()> {
-        let request = UpdateNodeRequest { r#ref: id.to_owned(), version, spec: Some(spec(request)?) };
+        let request = UpdateNodeRequest { r#ref: id.to_owned(), version, spec: Some(from_docker_spec(request)?) };
         self.client().update_node(request).await?;
         Ok(())
     }
@@ -167,7 +168,7 @@ impl Swarm {
             change.apply(&mut spec)?;
             attempt += 1;
             match self.update_node(&id, version.index, &spec).await {
-                Err(error) if attempt < CHANGES_MAX && error.kind() == ErrorKind::OutOfSequence => {}
+                Err(error) if attempt < UPDATE_ATTEMPTS_MAX && error.kind() == ErrorKind::OutOfSequence => {}
                 changed => return changed,
             }
         }
@@ -198,7 +199,7 @@ impl Swarm {
 }
 
 /// A node as docker's JSON.
-fn shape(node: &Node, root: &RootCa) -> docker::Node {
+fn to_docker_node(node: &Node, root: &RootCa) -> docker::Node {
     let meta = node.meta.unwrap_or_default();
     let wanted = node.spec.clone().unwrap_or_default();
     let annotations = wanted.annotations.clone().unwrap_or_default();
@@ -224,7 +225,7 @@ fn shape(node: &Node, root: &RootCa) -> docker::Node {
             resources: docker::Resources {
                 nano_cpus: Some(resources.nano_cpus),
                 memory_bytes: Some(resources.memory_bytes),
-                generic_resources: generic_resources::shown(&resources),
+                generic_resources: generic_resources::to_docker_list(&resources),
             },
             engine: docker::EngineDescription {
                 engine_version: Some(description.engine_version),
@@ -263,17 +264,17 @@ fn plugins() -> Vec<docker::Plugin> {
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for an unknown role or availability.
-fn spec(request: &docker::NodeSpec) -> Result<NodeSpec> {
+fn from_docker_spec(request: &docker::NodeSpec) -> Result<NodeSpec> {
     // Portainer repeats the id and version from the URL in the body.
     let mut other = request.other.clone();
     other.retain(|name, _| !["Id", "Version"].contains(&name.as_str()));
-    refuse_all(&other)?;
+    reject_unknown_fields(&other)?;
     let mut spec = NodeSpec::default();
     let annotations = spec.annotations.get_or_insert_default();
     annotations.name = request.name.clone().unwrap_or_default();
     annotations.labels = request.labels.clone().unwrap_or_default();
-    spec.set_desired_role(role(request.role.as_deref().unwrap_or_default())?);
-    spec.set_availability(crate::convert::enum_names::availability(
+    spec.set_desired_role(parse_role(request.role.as_deref().unwrap_or_default())?);
+    spec.set_availability(crate::convert::enum_names::parse_availability(
         request.availability.as_deref().unwrap_or_default(),
     )?);
     Ok(spec)
@@ -290,21 +291,21 @@ mod tests {
     fn what_is_asked_of_a_node_is_shown() {
         let asked = serde_json::json!({"Name": "", "Labels": {"dc": "1"}, "Role": "manager", "Availability": "drain"});
         let request: docker::NodeSpec = serde_json::from_value(asked.clone()).unwrap();
-        let node = Node { spec: Some(spec(&request).unwrap()), ..Node::default() };
-        assert_eq!(serde_json::to_value(shape(&node, &RootCa::default()).spec).unwrap(), asked);
+        let node = Node { spec: Some(from_docker_spec(&request).unwrap()), ..Node::default() };
+        assert_eq!(serde_json::to_value(to_docker_node(&node, &RootCa::default()).spec).unwrap(), asked);
         for role in [Some("boss".to_owned()), None] {
             let wrong = docker::NodeSpec { role, ..request.clone() };
-            assert_eq!(spec(&wrong).unwrap_err().kind(), ErrorKind::BadArgument);
+            assert_eq!(from_docker_spec(&wrong).unwrap_err().kind(), ErrorKind::BadArgument);
         }
         let unknown = serde_json::from_value(serde_json::json!({"Role": "worker", "Taints": ["a"]})).unwrap();
-        assert_eq!(spec(&unknown).unwrap_err().to_string(), "Taints is not supported: [\"a\"]");
+        assert_eq!(from_docker_spec(&unknown).unwrap_err().to_string(), "Taints is not supported: [\"a\"]");
     }
 
     #[test]
     fn only_leaders_say_so() {
         let status = ManagerStatus { leader: false, addr: "a".to_owned(), ..ManagerStatus::default() };
         let node = Node { manager_status: Some(status), ..Node::default() };
-        let shown = serde_json::to_value(shape(&node, &RootCa::default()).manager_status).unwrap();
+        let shown = serde_json::to_value(to_docker_node(&node, &RootCa::default()).manager_status).unwrap();
         assert_eq!(shown, serde_json::json!({"Reachability": "unknown", "Addr": "a"}));
     }
 
@@ -320,7 +321,7 @@ mod tests {
         node.spec.labels = Some(labels("zone", "a"));
         node.description.hostname = Some("node1".to_owned());
         node.description.engine.labels = Some(labels("disk", "ssd"));
-        Ok(request.wants(&node))
+        Ok(request.matches(&node))
     }
 
     #[test]
@@ -397,6 +398,6 @@ mod tests {
     #[test]
     fn a_request_may_say_again_which_node_it_is_for() {
         let asked = serde_json::json!({"Id": "n1", "Version": 9, "Role": "worker", "Availability": "drain"});
-        assert_eq!(spec(&serde_json::from_value(asked).unwrap()).unwrap().availability().word(), "drain");
+        assert_eq!(from_docker_spec(&serde_json::from_value(asked).unwrap()).unwrap().availability().word(), "drain");
     }
 }

@@ -5,24 +5,24 @@ use std::time::Duration;
 use skep_cluster::Error;
 
 /// How often a broken request is retried, with a delay between attempts.
-const ATTEMPTS: u32 = 30;
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_ATTEMPTS: u32 = 30;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Repeats a request that failed with `error`, against the current leader.
 ///
 /// # Errors
 /// The managers' rejection, or the last error if there is no leader for a long time.
-pub(crate) async fn ask_again<T, F: Future<Output = Result<T, Error>>>(
+pub(crate) async fn retry_request<T, F: Future<Output = Result<T, Error>>>(
     mut error: Error,
     ask: impl Fn() -> F,
 ) -> Result<T, Error> {
-    for _ in 0..ATTEMPTS {
+    for _ in 0..RETRY_ATTEMPTS {
         tracing::debug!(%error, "asking again");
         match ask().await {
             Err(refused) if refused.is_retryable() => error = refused,
             answered => return answered,
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     Err(error)
 }

@@ -23,7 +23,7 @@ pub fn rfc3339(time: Option<Timestamp>) -> String {
 ///
 /// # Errors
 /// It is none of these; in docker's words.
-pub fn moment(text: &str, now: Timestamp) -> Result<Timestamp> {
+pub fn parse_time_arg(text: &str, now: Timestamp) -> Result<Timestamp> {
     let invalid =
         || Error::bad_argument(format!("invalid value for \"since\": {text:?} is neither a time nor a duration"));
     let out_of_range = |error: jiff::Error| Error::bad_argument(error.to_string());
@@ -32,7 +32,7 @@ pub fn moment(text: &str, now: Timestamp) -> Result<Timestamp> {
     {
         return now.checked_sub(jiff::SignedDuration::from_nanos(nanoseconds)).map_err(out_of_range);
     }
-    if let Some(nanoseconds) = since_1970(text) {
+    if let Some(nanoseconds) = parse_unix_time(text) {
         return Timestamp::from_nanosecond(nanoseconds).map_err(out_of_range);
     }
     if let Ok(time) = text.parse::<Timestamp>() {
@@ -42,9 +42,15 @@ pub fn moment(text: &str, now: Timestamp) -> Result<Timestamp> {
     Ok(local.to_zoned(jiff::tz::TimeZone::system()).map_err(out_of_range)?.timestamp())
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `parse_time_arg`")]
+pub fn moment(text: &str, now: Timestamp) -> Result<Timestamp> {
+    parse_time_arg(text, now)
+}
+
 /// Seconds as nanoseconds. Clients name the moment of a line that they have by all of its nine digits.
 /// For the whole log, Telegraf and Dozzle name Go's zero time: seconds below 0, from which the fraction counts forwards.
-fn since_1970(text: &str) -> Option<i128> {
+fn parse_unix_time(text: &str) -> Option<i128> {
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, "0"));
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     if !is_number(seconds.strip_prefix('-').unwrap_or(seconds)) || !is_number(fraction) {
@@ -62,13 +68,13 @@ mod tests {
     #[test]
     fn reads_moments() {
         let now = Timestamp::from_second(1_000_000).unwrap();
-        assert_eq!(moment("10s", now).unwrap().as_second(), 999_990);
-        assert_eq!(moment("1700000000", now).unwrap().as_second(), 1_700_000_000);
-        assert_eq!(moment("1700000000.123456789", now).unwrap().as_nanosecond(), 1_700_000_000_123_456_789);
-        assert_eq!(moment("7.5", now).unwrap().as_millisecond(), 7_500);
-        assert_eq!(moment("2013-01-02T13:23:37Z", now).unwrap().as_second(), 1_357_133_017);
-        assert!(moment("2013-01-02", now).is_ok());
-        assert!(moment("yesterday", now).is_err());
+        assert_eq!(parse_time_arg("10s", now).unwrap().as_second(), 999_990);
+        assert_eq!(parse_time_arg("1700000000", now).unwrap().as_second(), 1_700_000_000);
+        assert_eq!(parse_time_arg("1700000000.123456789", now).unwrap().as_nanosecond(), 1_700_000_000_123_456_789);
+        assert_eq!(parse_time_arg("7.5", now).unwrap().as_millisecond(), 7_500);
+        assert_eq!(parse_time_arg("2013-01-02T13:23:37Z", now).unwrap().as_second(), 1_357_133_017);
+        assert!(parse_time_arg("2013-01-02", now).is_ok());
+        assert!(parse_time_arg("yesterday", now).is_err());
     }
 
     #[test]
@@ -82,7 +88,7 @@ mod tests {
 
     #[test]
     fn gos_zero_time_is_a_moment() {
-        let read = |text: &str| moment(text, Timestamp::UNIX_EPOCH);
+        let read = |text: &str| parse_time_arg(text, Timestamp::UNIX_EPOCH);
         assert_eq!(read("-62135596800.000000000").unwrap().to_string(), "0001-01-01T00:00:00Z");
         assert_eq!(read("-2.75").unwrap().as_millisecond(), -1_250);
         assert!(["-", "--1", "-999999999999999"].into_iter().all(|text| read(text).is_err()));

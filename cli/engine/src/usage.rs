@@ -55,9 +55,9 @@ impl Kind {
     /// What those of this kind take together.
     pub fn totals(self, usage: &DiskUsage) -> Totals {
         match self {
-            Self::Image => of_images(usage),
-            Self::Container => of_containers(&usage.containers),
-            Self::Volume => of_volumes(usage),
+            Self::Image => image_totals(usage),
+            Self::Container => container_totals(&usage.containers),
+            Self::Volume => volume_totals(usage),
             Self::BuildCache => {
                 let size = usage.build_cache.iter().map(|cache| cache.size).sum();
                 Totals { active: 0, total: usage.build_cache.len(), reclaimable: size, size }
@@ -83,7 +83,7 @@ pub struct Totals {
     pub size: i64,
 }
 
-fn of_images(usage: &DiskUsage) -> Totals {
+fn image_totals(usage: &DiskUsage) -> Totals {
     let used = usage.images.iter().filter(|image| image.containers > 0);
     Totals {
         active: used.count(),
@@ -93,7 +93,7 @@ fn of_images(usage: &DiskUsage) -> Totals {
     }
 }
 
-fn of_containers(containers: &[Summary]) -> Totals {
+fn container_totals(containers: &[Summary]) -> Totals {
     let written = |container: &Summary| container.size_rw.unwrap_or(0);
     let is_active = |container: &&Summary| matches!(container.state.as_str(), "running" | "paused" | "restarting");
     let (running, ended): (Vec<&Summary>, Vec<&Summary>) = containers.iter().partition(is_active);
@@ -105,7 +105,7 @@ fn of_containers(containers: &[Summary]) -> Totals {
     }
 }
 
-fn of_volumes(usage: &DiskUsage) -> Totals {
+fn volume_totals(usage: &DiskUsage) -> Totals {
     let known = usage.volumes.iter().filter_map(|volume| volume.usage_data);
     let size = |unused: bool| -> i64 {
         known.clone().filter(|usage| usage.size >= 0 && (!unused || usage.ref_count == 0)).map(|usage| usage.size).sum()
@@ -131,9 +131,9 @@ impl Engine {
         let containers = self.list_containers(&listed)?;
         if wants(Kind::Image) {
             let mut images = self.runtime()?.images().list()?;
-            usage.layers_size = Layers::of(&images).size();
+            usage.layers_size = Layers::from_images(&images).size();
             images.retain(|image| containers.iter().any(|container| container.image_id == image.id.to_string()));
-            usage.used_layers_size = Layers::of(&images).size();
+            usage.used_layers_size = Layers::from_images(&images).size();
             let listed = ListImages { shared_size: true, containers: true, ..ListImages::default() };
             usage.images = self.list_images(&listed)?;
         }

@@ -8,11 +8,11 @@ use skep_runtime::config::MountType;
 use skep_runtime::{Subject, Volume};
 
 use crate::docker::container::Summary;
-use crate::docker::{refuse_all, volume as docker};
+use crate::docker::{reject_unknown_fields, volume as docker};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
-use crate::mount::check_driver;
+use crate::mount::validate_volume_driver;
 
 /// Selects the unused volumes to prune.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -49,12 +49,12 @@ impl Engine {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a name that is none, [`crate::ErrorKind::NotFound`] for a driver.
     pub fn create_volume(&self, request: &docker::CreateRequest) -> Result<docker::Volume> {
-        check_driver(request.driver.as_deref().unwrap_or_default()).map_err(Error::not_found)?;
-        refuse_all(&request.other)?;
+        validate_volume_driver(request.driver.as_deref().unwrap_or_default()).map_err(Error::not_found)?;
+        reject_unknown_fields(&request.other)?;
         let name = request.name.as_deref();
         let labels = request.labels.clone().unwrap_or_default();
         let options = request.driver_opts.clone().unwrap_or_default();
-        Ok(shape(&self.runtime()?.volumes().create(name, &labels, &options)?))
+        Ok(to_docker_volume(&self.runtime()?.volumes().create(name, &labels, &options)?))
     }
 
     /// One volume.
@@ -62,7 +62,7 @@ impl Engine {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`].
     pub fn inspect_volume(&self, name: &str) -> Result<docker::Volume> {
-        Ok(shape(&self.runtime()?.volumes().get(name)?))
+        Ok(to_docker_volume(&self.runtime()?.volumes().get(name)?))
     }
 
     /// Volumes, by name.
@@ -88,7 +88,7 @@ impl Engine {
                 && filters.any("driver", |driver| driver == "local")
                 && dangling.is_none_or(|dangling| dangling != used.contains(&volume.name))
         };
-        let volumes = runtime.volumes().list()?.iter().filter(|volume| wanted(volume)).map(shape).collect();
+        let volumes = runtime.volumes().list()?.iter().filter(|volume| wanted(volume)).map(to_docker_volume).collect();
         Ok(docker::List { volumes, warnings: None })
     }
 
@@ -106,7 +106,7 @@ impl Engine {
             let users = containers.iter().filter(|container| uses(container, &volume.name)).count();
             let ref_count = i64::try_from(users).unwrap_or(i64::MAX);
             let size = size.map_or(-1, |size| i64::try_from(size).unwrap_or(i64::MAX));
-            docker::Volume { usage_data: Some(docker::UsageData { size, ref_count }), ..shape(volume) }
+            docker::Volume { usage_data: Some(docker::UsageData { size, ref_count }), ..to_docker_volume(volume) }
         };
         Ok(self.runtime()?.volumes().list()?.iter().map(usage).collect())
     }
@@ -134,7 +134,9 @@ impl Engine {
             .map(|volume| (volume.name, directory_size(&volume.mountpoint).disk_bytes))
             .collect();
         let wanted = |volume: &Volume| {
-            volume.options.is_empty() && (all || volume.anonymous) && request.filters.labels_wanted(&volume.labels)
+            volume.options.is_empty()
+                && (all || volume.anonymous)
+                && request.filters.matches_label_filters(&volume.labels)
         };
         let volumes_deleted: Vec<String> = volumes.prune(wanted)?.into_iter().map(|volume| volume.name).collect();
         let space_reclaimed = volumes_deleted.iter().filter_map(|name| sizes.get(name)).sum();
@@ -143,7 +145,7 @@ impl Engine {
     }
 }
 
-fn shape(volume: &Volume) -> docker::Volume {
+fn to_docker_volume(volume: &Volume) -> docker::Volume {
     docker::Volume {
         created_at: volume.created.to_string(),
         driver: "local".to_owned(),

@@ -12,15 +12,15 @@ pub(crate) struct BlockFlags {
     #[arg(long, value_name = "list", value_parser = block::weight)]
     pub blkio_weight_device: Vec<WeightDevice>,
     /// Limit read rate (bytes per second) from a device
-    #[arg(long, value_name = "list", value_parser = block::bytes)]
+    #[arg(long, value_name = "list", value_parser = block::bytes_per_second)]
     pub device_read_bps: Vec<ThrottleDevice>,
     /// Limit read rate (IO per second) from a device
-    #[arg(long, value_name = "list", value_parser = block::operations)]
+    #[arg(long, value_name = "list", value_parser = block::operations_per_second)]
     pub device_read_iops: Vec<ThrottleDevice>,
     /// Limit write rate (bytes per second) to a device
-    #[arg(long, value_name = "list", value_parser = block::bytes)]
+    #[arg(long, value_name = "list", value_parser = block::bytes_per_second)]
     pub device_write_bps: Vec<ThrottleDevice>,
     /// Limit write rate (IO per second) to a device
-    #[arg(long, value_name = "list", value_parser = block::operations)]
+    #[arg(long, value_name = "list", value_parser = block::operations_per_second)]
     pub device_write_iops: Vec<ThrottleDevice>,
 }

@@ -280,7 +280,7 @@ pub(crate) struct ContainerFlags {
     #[arg(long, value_name = "int")]
     pub memory_swappiness: Option<i64>,
     /// Attach a filesystem mount to the container
-    #[arg(long, value_name = "mount", value_parser = mount::long)]
+    #[arg(long, value_name = "mount", value_parser = mount::parse_mount)]
     pub mount: Vec<MountSpec>,
     /// Assign a name to the container
     #[arg(long, value_name = "string")]

@@ -98,7 +98,7 @@ pub(crate) struct Global {
 #[derive(Subcommand)]
 #[command(defer = true)]
 #[allow(dead_code, reason = "words are matched against these, and become a `Command`")]
-enum Frequent {
+enum FrequentCommand {
     Run(Box<container::Run>),
     Create(Box<container::Create>),
     Start(container::Start),

@@ -96,7 +96,7 @@ pub(crate) struct Id {
 
 /// Flags for a process's console socket, PID file and extra file descriptors.
 #[derive(Debug, Args)]
-pub(crate) struct Handles {
+pub(crate) struct ProcessFlags {
     /// Unix socket that receives the master end of the process's pseudo-terminal
     #[arg(long, value_name = "file")]
     pub console_socket: Option<PathBuf>,
@@ -117,7 +117,7 @@ pub(crate) struct Create {
     pub bundle: Option<PathBuf>,
     /// Console socket, PID file and extra file descriptors.
     #[command(flatten)]
-    pub handles: Handles,
+    pub handles: ProcessFlags,
     /// Move the root filesystem to / instead of using pivot_root (for running from a ramdisk)
     #[arg(long)]
     pub no_pivot: bool,
@@ -237,7 +237,7 @@ pub(crate) struct Events {
 pub(crate) struct Exec {
     /// Console socket, PID file and extra file descriptors.
     #[command(flatten)]
-    pub handles: Handles,
+    pub handles: ProcessFlags,
     /// Path to a process.json file that describes the process
     #[arg(short, long, value_name = "file")]
     pub process: Option<PathBuf>,
@@ -254,7 +254,7 @@ pub(crate) struct Exec {
     #[arg(short, long, value_name = "list")]
     pub env: Vec<String>,
     /// User ID (format: "<uid>[:<gid>]")
-    #[arg(short, long, value_name = "string", value_parser = user)]
+    #[arg(short, long, value_name = "string", value_parser = parse_uid_gid)]
     pub user: Option<(u32, Option<u32>)>,
     /// Add additional groups to join
     #[arg(short = 'g', long, value_name = "list")]
@@ -282,7 +282,7 @@ pub(crate) struct Exec {
     pub words: Vec<String>,
 }
 
-fn user(text: &str) -> Result<(u32, Option<u32>), String> {
+fn parse_uid_gid(text: &str) -> Result<(u32, Option<u32>), String> {
     let id = |text: &str| text.parse::<u32>().map_err(|_| format!("{text:?} is not a numeric user or group ID"));
     match text.split_once(':') {
         Some((uid, gid)) => Ok((id(uid)?, Some(id(gid)?))),

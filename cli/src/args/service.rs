@@ -62,7 +62,7 @@ pub(crate) type Ports = std::vec::Vec<PortConfig>;
 /// Bytes of `--memory-swap`; `None` for an empty one (clap would take an `Option` for a flag without a value).
 pub(crate) type Swap = Option<i64>;
 /// The arguments of one command line.
-pub(crate) type Words = std::vec::Vec<String>;
+pub(crate) type CommandArgs = std::vec::Vec<String>;
 
 /// `service events`
 #[derive(Debug, Args)]
@@ -138,7 +138,7 @@ pub(crate) struct Create {
     #[arg(long, value_name = "string", default_value = "replicated")]
     pub mode: String,
     /// Attach a filesystem mount to the service
-    #[arg(long, value_name = "mount", value_parser = mount::long)]
+    #[arg(long, value_name = "mount", value_parser = mount::parse_mount)]
     pub mount: Vec<MountSpec>,
     /// Service name
     #[arg(long, value_name = "string")]
@@ -173,7 +173,7 @@ pub(crate) struct Create {
 #[derive(Debug, Args)]
 pub(crate) struct Common {
     /// Start tasks only after another service reaches a state (SERVICE=started, SERVICE=healthy, SERVICE=completed)
-    #[arg(long, value_name = "list", value_parser = placement::after)]
+    #[arg(long, value_name = "list", value_parser = placement::dependency)]
     pub after: Vec<Dependency>,
     /// `--autoscale-*`
     #[command(flatten)]
@@ -201,7 +201,7 @@ pub(crate) struct Common {
     pub endpoint_mode: Option<String>,
     /// Overwrite the default ENTRYPOINT of the image
     #[arg(long, value_name = "command", value_parser = shell_words::split)]
-    pub entrypoint: Option<Words>,
+    pub entrypoint: Option<CommandArgs>,
     /// `--health-*`
     #[command(flatten)]
     pub health: HealthFlags,

@@ -96,7 +96,7 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub dispatcher_heartbeat: Option<i64>,
     /// Specifications of one or more certificate signing endpoints
-    #[arg(long, value_name = "external-ca", value_parser = crate::parse::external_ca::or_none)]
+    #[arg(long, value_name = "external-ca", value_parser = crate::parse::external_ca::optional_external_ca)]
     pub external_ca: Vec<MaybeExternalCa>,
     /// Number of additional Raft snapshots to retain (default 0)
     #[arg(long, value_name = "uint64")]

@@ -1,18 +1,18 @@
 //! Error messages for the Docker commands and flags that skep does not support, by design or not yet. Each names an
 //! alternative.
 
-const ELSEWHERE: &str = "skep works only on the local host; for another one, run `ssh HOST skep …`";
+const NO_REMOTE_HOSTS: &str = "skep works only on the local host; for another one, run `ssh HOST skep …`";
 const CHECKPOINTS: &str = "skep has no checkpoints; use criu";
 const CLUSTER_VOLUMES: &str = "skep has no cluster volumes (CSI); use --opt to mount NFS or CIFS";
 
 /// Why there is no such flag, in place of "unknown flag". `path` is the command's, without the program's name.
-pub(super) fn flag(path: &str, name: &str) -> Option<&'static str> {
+pub(super) fn unsupported_flag_hint(path: &str, name: &str) -> Option<&'static str> {
     let (noun, verb) = path.rsplit_once(' ').unwrap_or(("", path));
     Some(match (noun, verb, name) {
-        ("", "", "-H" | "--host" | "-c" | "--context") => ELSEWHERE,
-        ("", "", name) if name.starts_with("--tls") => ELSEWHERE,
+        ("", "", "-H" | "--host" | "-c" | "--context") => NO_REMOTE_HOSTS,
+        ("", "", name) if name.starts_with("--tls") => NO_REMOTE_HOSTS,
         ("", "", "--config") => "the variable DOCKER_CONFIG names the directory of docker's config.json",
-        ("" | "container", "run" | "create", name) => return of_run(name),
+        ("" | "container", "run" | "create", name) => return unsupported_run_flag_hint(name),
         ("" | "container", "start", "--checkpoint" | "--checkpoint-dir") => CHECKPOINTS,
         ("", "images", "--tree") | ("image", "ls", "--tree") => "skep stores one platform for each image",
         ("" | "image" | "builder", "build", "--attest") => "use --provenance or --sbom",
@@ -40,7 +40,7 @@ pub(super) fn flag(path: &str, name: &str) -> Option<&'static str> {
 }
 
 /// Of `run` and `create`.
-fn of_run(name: &str) -> Option<&'static str> {
+fn unsupported_run_flag_hint(name: &str) -> Option<&'static str> {
     Some(match name {
         "--cpu-count" | "--cpu-percent" | "--io-maxbandwidth" | "--io-maxiops" => {
             "it applies only to Windows containers"
@@ -51,10 +51,10 @@ fn of_run(name: &str) -> Option<&'static str> {
 }
 
 /// The same for a command.
-pub(super) fn command(path: &str) -> Option<&'static str> {
+pub(super) fn unsupported_command_hint(path: &str) -> Option<&'static str> {
     Some(match path {
         "plugin" => "skep has no plugins; use volume --opt for mounts, and the Container Device Interface for devices",
-        "context" => ELSEWHERE,
+        "context" => NO_REMOTE_HOSTS,
         "checkpoint" => CHECKPOINTS,
         "manifest" => "skep does not create multi-platform manifests; use buildah manifest or skopeo",
         "trust" => "skep does not sign images; use cosign or notation",

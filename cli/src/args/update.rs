@@ -6,7 +6,7 @@ use skep_engine::docker::create::Ulimit;
 use skep_engine::docker::service::{FileReference, Preference};
 use skep_engine::mount::MountSpec;
 
-use super::service::{Common, Ports, Words};
+use super::service::{CommandArgs, Common, Ports};
 use crate::parse::network::{self, NetworkSpec};
 use crate::parse::{blob, env, mount, options, placement, port};
 
@@ -22,7 +22,7 @@ pub(crate) struct Update {
     pub after_rm: Vec<String>,
     /// Service command args
     #[arg(long, value_name = "command", value_parser = shell_words::split)]
-    pub args: Option<Words>,
+    pub args: Option<CommandArgs>,
     /// Add or update a config file on a service
     #[arg(long, value_name = "config", value_parser = blob::config)]
     pub config_add: Vec<FileReference>,
@@ -111,7 +111,7 @@ pub(crate) struct Update {
     #[arg(long, value_name = "list")]
     pub label_rm: Vec<String>,
     /// Add or update a mount on a service
-    #[arg(long, value_name = "mount", value_parser = mount::long)]
+    #[arg(long, value_name = "mount", value_parser = mount::parse_mount)]
     pub mount_add: Vec<MountSpec>,
     /// Remove a mount by its target path
     #[arg(long, value_name = "list")]

@@ -13,11 +13,11 @@ use skep_common::suggest::closest;
 
 use super::oci::Oci;
 use super::update::Update;
-use super::{Cli, Frequent, unsupported};
+use super::{Cli, FrequentCommand, unsupported};
 
 /// What to print instead of running a command.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Refusal {
+pub(crate) struct UsageOutput {
     /// The text to print.
     pub message: String,
     /// Whether the user requested the text (`--help`), in which case it goes to stdout.
@@ -27,28 +27,28 @@ pub(crate) struct Refusal {
 }
 
 /// Reads a command line (the program's name first).
-pub(crate) fn parse(words: &[OsString]) -> Result<Cli, Refusal> {
-    let named = || parse_along(<Cli>::command(), words);
-    parse_along(Cli::<Frequent>::command(), words).or_else(named).map_or_else(|| parse_whole(words), Ok)
+pub(crate) fn parse(words: &[OsString]) -> Result<Cli, UsageOutput> {
+    let named = || parse_fast(<Cli>::command(), words);
+    parse_fast(Cli::<FrequentCommand>::command(), words).or_else(named).map_or_else(|| parse_with_full_tree(words), Ok)
 }
 
-fn parse_whole(words: &[OsString]) -> Result<Cli, Refusal> {
+fn parse_with_full_tree(words: &[OsString]) -> Result<Cli, UsageOutput> {
     let command = command();
-    let matches = command.clone().try_get_matches_from(words).map_err(|error| refusal(&command, words, &error))?;
+    let matches = command.clone().try_get_matches_from(words).map_err(|error| usage_output(&command, words, &error))?;
     if is_mixed_rollback(&matches) {
         let message = "other flags may not be combined with --rollback\n".to_owned();
-        return Err(Refusal { message, asked_for: false, code: 1 });
+        return Err(UsageOutput { message, asked_for: false, code: 1 });
     }
-    Cli::from_arg_matches(&matches).map_err(|error| refusal(&command, words, &error))
+    Cli::from_arg_matches(&matches).map_err(|error| usage_output(&command, words, &error))
 }
 
 /// Fast path: parses with only the named subcommands built, as building the whole tree takes longer than many commands.
 /// Returns `None` if the whole tree is needed to report an error or print help.
-fn parse_along(tree: Command, words: &[OsString]) -> Option<Cli> {
-    let (_, path) = innermost(&tree, words);
+fn parse_fast(tree: Command, words: &[OsString]) -> Option<Cli> {
+    let (_, path) = resolve_subcommand(&tree, words);
     let names: Vec<&str> = path.split(' ').skip(1).collect();
     names.first()?;
-    let matches = along(tree, &names).try_get_matches_from(words).ok()?;
+    let matches = build_path(tree, &names).try_get_matches_from(words).ok()?;
     let mut inner = Some(&matches);
     for name in names {
         inner = inner?.subcommand_matches(name);
@@ -57,33 +57,33 @@ fn parse_along(tree: Command, words: &[OsString]) -> Option<Cli> {
     is_read.then(|| Cli::from_arg_matches(&matches).ok())?
 }
 
-/// The root command, for callers that descend one argument at a time with [`below`]. Its subcommands have only their
+/// The root command, for callers that descend one argument at a time with [`build_subcommand`]. Its subcommands have only their
 /// names so far.
 pub(crate) fn root() -> Command {
-    habits(<Cli>::command())
+    apply_pflag_style(<Cli>::command())
 }
 
 /// The subcommand of `command` named `word`, with its flags.
-pub(crate) fn below(command: &Command, word: &str) -> Option<Command> {
-    Some(habits(named(command, word)?.clone().disable_help_subcommand(true)))
+pub(crate) fn build_subcommand(command: &Command, word: &str) -> Option<Command> {
+    Some(apply_pflag_style(find_subcommand(command, word)?.clone().disable_help_subcommand(true)))
 }
 
 /// Builds the subcommands on the path `names`, with pflag's conventions. The others keep only their names.
-fn along(command: Command, names: &[&str]) -> Command {
-    let command = habits(command);
+fn build_path(command: Command, names: &[&str]) -> Command {
+    let command = apply_pflag_style(command);
     let Some((name, rest)) = names.split_first() else { return command };
     command.mut_subcommands(|sub| match sub.get_name() == *name {
-        true => along(sub, rest),
+        true => build_path(sub, rest),
         false => Command::new(sub.get_name().to_owned()),
     })
 }
 
 /// Parses the command line of the OCI runtime, invoked as `name`.
-pub(crate) fn parse_oci(name: &'static str, words: &[OsString]) -> Result<Oci, Refusal> {
+pub(crate) fn parse_oci(name: &'static str, words: &[OsString]) -> Result<Oci, UsageOutput> {
     let command = oci_command(name);
     let refused = |error: clap::Error| {
-        let refusal = refusal(&command, words, &error);
-        Refusal { code: refusal.code.min(1), ..refusal }
+        let refusal = usage_output(&command, words, &error);
+        UsageOutput { code: refusal.code.min(1), ..refusal }
     };
     let matches = command.clone().try_get_matches_from(words).map_err(refused)?;
     Oci::from_arg_matches(&matches).map_err(refused)
@@ -91,7 +91,7 @@ pub(crate) fn parse_oci(name: &'static str, words: &[OsString]) -> Result<Oci, R
 
 /// The OCI runtime's command tree, with pflag's conventions.
 pub(crate) fn oci_command(name: &'static str) -> Command {
-    bend(Oci::command().name(name), name)
+    apply_pflag_style_recursively(Oci::command().name(name), name)
 }
 
 /// Whether `service update --rollback` is combined with other changes, which it would ignore.
@@ -108,31 +108,31 @@ fn is_mixed_rollback(matches: &ArgMatches) -> bool {
 
 /// The whole command tree, with pflag's conventions.
 pub(crate) fn command() -> Command {
-    bend(<Cli>::command(), "skep")
+    apply_pflag_style_recursively(<Cli>::command(), "skep")
 }
 
-fn bend(command: Command, path: &str) -> Command {
-    let mut command = habits(command.disable_help_subcommand(path != "skep"));
+fn apply_pflag_style_recursively(command: Command, path: &str) -> Command {
+    let mut command = apply_pflag_style(command.disable_help_subcommand(path != "skep"));
     if let Some(usage) = own_usage(&mut command) {
         command = command.override_usage(format!("{path} {usage}"));
     }
     command.mut_subcommands(|sub| {
         let path = format!("{path} {}", sub.get_name());
-        bend(sub, &path)
+        apply_pflag_style_recursively(sub, &path)
     })
 }
 
-fn habits(command: Command) -> Command {
+fn apply_pflag_style(command: Command) -> Command {
     let help = Arg::new("help").long("help").action(ArgAction::Help).help("Print usage").display_order(usize::MAX);
     let mut command = command.disable_help_flag(true).args_override_self(true).arg(help).next_display_order(0);
     let (about, long) = (command.get_about().cloned(), command.get_long_about().cloned());
     // clap builds a deferred command's flags only now, and overwrites its description with the doc comment of their
     // type.
     command.render_usage();
-    command.about(Resettable::from(about)).long_about(Resettable::from(long)).mut_args(bend_argument)
+    command.about(Resettable::from(about)).long_about(Resettable::from(long)).mut_args(apply_pflag_style_to_arg)
 }
 
-fn bend_argument(argument: Arg) -> Arg {
+fn apply_pflag_style_to_arg(argument: Arg) -> Arg {
     if argument.is_positional() {
         return argument;
     }
@@ -144,16 +144,16 @@ fn bend_argument(argument: Arg) -> Arg {
             .default_missing_value("true")
             .default_value("false")
             .hide_default_value(true)
-            .value_parser(boolean)
+            .value_parser(parse_bool)
             .value_name("bool"),
-        ArgAction::Set | ArgAction::Append if argument.is_require_equals_set() => argument.value_parser(boolean),
+        ArgAction::Set | ArgAction::Append if argument.is_require_equals_set() => argument.value_parser(parse_bool),
         ArgAction::Set | ArgAction::Append => argument.allow_hyphen_values(true),
         _ => argument,
     }
 }
 
-fn boolean(text: &str) -> Result<bool, String> {
-    crate::parse::csv::boolean(text)
+fn parse_bool(text: &str) -> Result<bool, String> {
+    crate::parse::csv::parse_go_bool(text)
         .ok_or_else(|| format!("strconv.ParseBool: parsing {text:?}: invalid syntax (expected true or false)"))
 }
 
@@ -163,21 +163,21 @@ fn own_usage(command: &mut Command) -> Option<String> {
 }
 
 /// The subcommand that the arguments select, and its path (`skep service create`). Stops at an unknown flag.
-fn innermost<'a>(tree: &'a Command, words: &[OsString]) -> (&'a Command, String) {
+fn resolve_subcommand<'a>(tree: &'a Command, words: &[OsString]) -> (&'a Command, String) {
     let (mut command, mut path) = (tree, tree.get_name().to_owned());
     let mut rest = words.iter().skip(1);
     while let Some(word) = rest.next() {
         let word = word.to_string_lossy();
         if word.starts_with('-') {
             let mut known = command.get_arguments().chain(tree.get_arguments());
-            let Some(flag) = known.find(|flag| is_called(flag, &word)) else { break };
+            let Some(flag) = known.find(|flag| matches_flag(flag, &word)) else { break };
             let has_value = word.contains('=') || !word.starts_with("--") && word.len() > 2;
             if !has_value && !flag.is_require_equals_set() && flag.get_action().takes_values() {
                 rest.next();
             }
             continue;
         }
-        match named(command, &word) {
+        match find_subcommand(command, &word) {
             Some(sub) => {
                 path = format!("{path} {}", sub.get_name());
                 command = sub;
@@ -189,12 +189,12 @@ fn innermost<'a>(tree: &'a Command, words: &[OsString]) -> (&'a Command, String)
 }
 
 /// The direct subcommand with this name or alias.
-fn named<'a>(command: &'a Command, word: &str) -> Option<&'a Command> {
+fn find_subcommand<'a>(command: &'a Command, word: &str) -> Option<&'a Command> {
     command.get_subcommands().find(|sub| sub.get_name() == word || sub.get_all_aliases().any(|alias| alias == word))
 }
 
 /// Whether a word begins with this flag: `--name`, `--name=value`, `-n`, `-nvalue`.
-pub(crate) fn is_called(flag: &Arg, word: &str) -> bool {
+pub(crate) fn matches_flag(flag: &Arg, word: &str) -> bool {
     match word.strip_prefix("--") {
         Some(name) => {
             let name = name.split('=').next().unwrap_or_default();
@@ -204,15 +204,15 @@ pub(crate) fn is_called(flag: &Arg, word: &str) -> bool {
     }
 }
 
-fn refusal(tree: &Command, words: &[OsString], error: &clap::Error) -> Refusal {
-    let (command, path) = innermost(tree, words);
+fn usage_output(tree: &Command, words: &[OsString], error: &clap::Error) -> UsageOutput {
+    let (command, path) = resolve_subcommand(tree, words);
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            return Refusal { message: error.render().to_string(), asked_for: true, code: 0 };
+            return UsageOutput { message: error.render().to_string(), asked_for: true, code: 0 };
         }
         ErrorKind::MissingSubcommand => {
             let message = command.clone().render_help().to_string();
-            return Refusal { message, asked_for: true, code: 0 };
+            return UsageOutput { message, asked_for: true, code: 0 };
         }
         _ => {}
     }
@@ -220,12 +220,16 @@ fn refusal(tree: &Command, words: &[OsString], error: &clap::Error) -> Refusal {
     if error.kind() == ErrorKind::UnknownArgument && context(error, ContextKind::InvalidArg) == "-h" {
         let words: Vec<&str> = path.split(' ').chain(["--help"]).collect();
         if let Err(help) = tree.clone().try_get_matches_from(words) {
-            return Refusal { message: help.render().to_string(), asked_for: true, code: 0 };
+            return UsageOutput { message: help.render().to_string(), asked_for: true, code: 0 };
         }
     }
     let unknown = format!("{path} {}", context(error, ContextKind::InvalidSubcommand));
-    if let Some(reason) = unknown.strip_prefix("skep ").and_then(unsupported::command) {
-        return Refusal { message: format!("skep: {unknown} is not supported: {reason}\n"), asked_for: false, code: 1 };
+    if let Some(reason) = unknown.strip_prefix("skep ").and_then(unsupported::unsupported_command_hint) {
+        return UsageOutput {
+            message: format!("skep: {unknown} is not supported: {reason}\n"),
+            asked_for: false,
+            code: 1,
+        };
     }
     let usage = own_usage(&mut command.clone()).unwrap_or_default();
     let usage = usage.strip_prefix(&path).map_or_else(|| format!("{path} {usage}"), |rest| format!("{path}{rest}"));
@@ -235,10 +239,10 @@ fn refusal(tree: &Command, words: &[OsString], error: &clap::Error) -> Refusal {
             let code = if matches!(command.get_name(), "run" | "create" | "exec") { 125 } else { 1 };
             (format!("skep: the argument {word:?} is not valid UTF-8"), code)
         }
-        _ => wording(command, &path, error),
+        _ => describe_error(command, &path, error),
     };
     let hint = suggestion(tree, command, &path, error).map(|hint| format!("\n{hint}")).unwrap_or_default();
-    Refusal { message: format!("{said}{hint}\n\n{help}\n"), asked_for: false, code }
+    UsageOutput { message: format!("{said}{hint}\n\n{help}\n"), asked_for: false, code }
 }
 
 /// What the user may have meant by an unknown command or flag.
@@ -251,7 +255,7 @@ fn suggestion(tree: &Command, command: &Command, path: &str, error: &clap::Error
     if let Some(name) = typed.strip_prefix("--").and_then(|name| name.split('=').next()) {
         let global = tree.get_arguments().filter(|flag| flag.is_global_set());
         let flags = command.get_arguments().chain(global).filter(|flag| !flag.is_hide_set()).filter_map(Arg::get_long);
-        let flag = closest(name, flags).filter(|_| without(path, &format!("--{name}")).is_none())?;
+        let flag = closest(name, flags).filter(|_| unsupported_flag_message(path, &format!("--{name}")).is_none())?;
         return Some(format!("Did you mean --{flag}?"));
     }
     let remedy = match (path, typed.as_str()) {
@@ -269,17 +273,17 @@ fn suggestion(tree: &Command, command: &Command, path: &str, error: &clap::Error
 }
 
 /// The error message and the exit code: 125 for flag errors, 1 for the rest.
-fn wording(command: &Command, path: &str, error: &clap::Error) -> (String, i32) {
+fn describe_error(command: &Command, path: &str, error: &clap::Error) -> (String, i32) {
     let given = context(error, ContextKind::InvalidArg);
     match error.kind() {
         ErrorKind::UnknownArgument if given.starts_with("--") => {
             let name = given.split('=').next().unwrap_or_default();
-            (without(path, name).unwrap_or_else(|| format!("unknown flag: {name}")), 125)
+            (unsupported_flag_message(path, name).unwrap_or_else(|| format!("unknown flag: {name}")), 125)
         }
         ErrorKind::UnknownArgument if given.starts_with('-') => {
             let letter: String = given.chars().skip(1).take(1).collect();
             let unknown = || format!("unknown shorthand flag: '{letter}' in {given}");
-            (without(path, &format!("-{letter}")).unwrap_or_else(unknown), 125)
+            (unsupported_flag_message(path, &format!("-{letter}")).unwrap_or_else(unknown), 125)
         }
         ErrorKind::InvalidSubcommand => {
             (format!("skep: unknown command: {path} {}", context(error, ContextKind::InvalidSubcommand)), 1)
@@ -297,26 +301,27 @@ fn wording(command: &Command, path: &str, error: &clap::Error) -> (String, i32) 
         }
         ErrorKind::InvalidValue | ErrorKind::ValueValidation if given.starts_with('-') => {
             let reason = std::error::Error::source(error).map(ToString::to_string);
-            let reason = reason.unwrap_or_else(|| format!("must be one of {}", possible(error)));
+            let reason = reason.unwrap_or_else(|| format!("must be one of {}", possible_values(error)));
             let value = context(error, ContextKind::InvalidValue);
-            (format!("invalid argument {value:?} for {:?} flag: {reason}", both_names(command, &given)), 125)
+            (format!("invalid argument {value:?} for {:?} flag: {reason}", flag_display_name(command, &given)), 125)
         }
         ErrorKind::InvalidValue | ErrorKind::ValueValidation => {
             let value = context(error, ContextKind::InvalidValue);
-            let reason = std::error::Error::source(error).map(ToString::to_string).unwrap_or_else(|| possible(error));
+            let reason =
+                std::error::Error::source(error).map(ToString::to_string).unwrap_or_else(|| possible_values(error));
             (format!("skep: invalid argument {value:?}: {reason}"), 1)
         }
-        _ => (format!("skep: {}", arity(command, path)), 1),
+        _ => (format!("skep: {}", arity_message(command, path)), 1),
     }
 }
 
 /// Explains why a Docker flag is not supported, if `name` is one.
-fn without(path: &str, name: &str) -> Option<String> {
+fn unsupported_flag_message(path: &str, name: &str) -> Option<String> {
     let path = path.strip_prefix("skep")?.trim_start();
-    unsupported::flag(path, name).map(|reason| format!("{name} is not supported: {reason}"))
+    unsupported::unsupported_flag_hint(path, name).map(|reason| format!("{name} is not supported: {reason}"))
 }
 
-fn possible(error: &clap::Error) -> String {
+fn possible_values(error: &clap::Error) -> String {
     match error.get(ContextKind::ValidValue) {
         Some(ContextValue::Strings(values)) => {
             let mut values: Vec<String> =
@@ -342,7 +347,7 @@ fn flag(given: &str) -> String {
 }
 
 /// `-m, --memory`, as pflag names a flag.
-fn both_names(command: &Command, given: &str) -> String {
+fn flag_display_name(command: &Command, given: &str) -> String {
     let long = flag(given);
     let short = command
         .get_arguments()
@@ -352,7 +357,7 @@ fn both_names(command: &Command, given: &str) -> String {
 }
 
 /// `'skep run' requires at least 1 argument`.
-fn arity(command: &Command, path: &str) -> String {
+fn arity_message(command: &Command, path: &str) -> String {
     let count = |least: usize| match least {
         1 => "1 argument".to_owned(),
         least => format!("{least} arguments"),
@@ -381,7 +386,7 @@ mod tests {
     use super::*;
     use crate::args::Command as Verb;
 
-    fn read(line: &str) -> Result<Cli, Refusal> {
+    fn read(line: &str) -> Result<Cli, UsageOutput> {
         let words: Vec<OsString> = line.split(' ').filter(|word| !word.is_empty()).map(OsString::from).collect();
         parse(&words)
     }
@@ -432,9 +437,9 @@ mod tests {
         let mut read = 0;
         for line in &lines {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            let trees = [Cli::<Frequent>::command(), <Cli>::command()];
-            for part in trees.into_iter().filter_map(|tree| parse_along(tree, &words)) {
-                assert_eq!(format!("{part:?}"), format!("{:?}", parse_whole(&words).unwrap()), "{line}");
+            let trees = [Cli::<FrequentCommand>::command(), <Cli>::command()];
+            for part in trees.into_iter().filter_map(|tree| parse_fast(tree, &words)) {
+                assert_eq!(format!("{part:?}"), format!("{:?}", parse_with_full_tree(&words).unwrap()), "{line}");
                 read += 1;
             }
         }

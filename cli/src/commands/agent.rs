@@ -15,27 +15,27 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
-use skep_engine::swarm::serve::{AgentExit, Serving};
+use skep_engine::swarm::serve::{AgentExit, AgentOptions};
 use skep_image::PullOptions;
 
 use crate::args::system::Agent;
 use crate::context::{self, Node};
 
 /// How often freed heap memory is returned to the kernel.
-const PAUSE: Duration = Duration::from_secs(60);
+const TRIM_INTERVAL: Duration = Duration::from_secs(60);
 
 /// `agent`. `log` is dropped, which flushes it, before the agent exits or restarts.
 pub(super) fn run<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     node.engine().require_root()?;
-    let binary = context::own_program()?;
+    let binary = context::current_binary()?;
     // Leave the caller's session, so that closing the terminal does not kill the agent.
     nix::unistd::setsid().ok();
     if args.exit_when_idle {
         // Started by a short-lived command, so leave that command's systemd unit.
         skep_runtime::kernel::cgroup::leave_callers_unit();
     }
-    skep_net::have_descriptors();
-    keep_memory_small(PAUSE);
+    skep_net::raise_open_file_limit();
+    spawn_memory_trimmer(TRIM_INTERVAL);
     if args.api {
         api_child::serve(node, args)?;
     } else if args.api_group.is_some() || args.api_mode.is_some() {
@@ -43,7 +43,7 @@ pub(super) fn run<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     }
     // An agent started by a command has only inherited `NOTIFY_SOCKET`.
     let systemd = std::env::var_os("NOTIFY_SOCKET").filter(|_| !args.exit_when_idle);
-    let serving = Serving {
+    let serving = AgentOptions {
         registries: Box::new(|| PullOptions::for_environment(&context::environment())),
         time_scale: time_scale(),
         advertised: args.advertised.request().map_err(|error| anyhow!(error))?,
@@ -53,7 +53,7 @@ pub(super) fn run<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
         stays: args.api || systemd.is_some(),
         metrics: args.metrics.clone(),
         started: Box::new(move || {
-            if let Some(Err(error)) = systemd.as_deref().map(say_ready) {
+            if let Some(Err(error)) = systemd.as_deref().map(notify_systemd_ready) {
                 tracing::warn!(%error, "cannot notify systemd that the agent is ready");
             }
         }),
@@ -69,7 +69,7 @@ pub(super) fn run<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
 }
 
 /// As sd_notify(3).
-fn say_ready(socket: &OsStr) -> std::io::Result<()> {
+fn notify_systemd_ready(socket: &OsStr) -> std::io::Result<()> {
     let address = match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(socket)?,
@@ -78,11 +78,11 @@ fn say_ready(socket: &OsStr) -> std::io::Result<()> {
 }
 
 /// Starts a thread that returns freed heap memory to the kernel: once after argument parsing, then every `pause`.
-pub(super) fn keep_memory_small(pause: Duration) {
-    const FIRST: Duration = Duration::from_secs(3);
+pub(super) fn spawn_memory_trimmer(pause: Duration) {
+    const FIRST_TRIM_DELAY: Duration = Duration::from_secs(3);
     skep_runtime::kernel::share_heaps();
     let trim = move || {
-        thread::sleep(FIRST);
+        thread::sleep(FIRST_TRIM_DELAY);
         loop {
             skep_runtime::kernel::trim_memory();
             thread::sleep(pause);

@@ -13,10 +13,10 @@ use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 use nix::sys::socket::{UnixAddr, getsockname};
 use nix::unistd::getppid;
-use skep_api::{Listening, TcpClients, Terms, TlsFiles};
-use skep_common::duration::given;
+use skep_api::{Listening, ServeOptions, TcpClients, TlsFiles};
+use skep_common::duration::positive_duration;
 use skep_engine::images::BuildRelay;
-use skep_runtime::kernel::handed_over;
+use skep_runtime::kernel::inherited_sockets;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::image::build::buildkit;
@@ -27,9 +27,9 @@ use crate::docker_host;
 use crate::parse::listen::Address;
 
 /// How long a socket-activated server stays up without a client.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often freed heap memory is returned to the kernel.
-const PAUSE: Duration = Duration::from_secs(10);
+const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 /// The group whose members may use Docker without being root.
 const GROUP: &str = "docker";
 
@@ -37,17 +37,22 @@ const GROUP: &str = "docker";
 pub(super) fn run(node: &Node, args: &Api) -> Result<i32> {
     node.engine().require_root()?;
     if let Some(agent) = args.agent {
-        end_with(agent)?;
+        exit_with_parent(agent)?;
     }
     let open = match args.listen_stdin {
         true => vec![take_stdin().context("cannot take over the socket on the standard input")?],
-        false => handed_over(context::listening()).context("cannot take over the sockets of $LISTEN_FDS")?,
+        false => {
+            inherited_sockets(context::listen_fds_count()).context("cannot take over the sockets of $LISTEN_FDS")?
+        }
     };
-    let terms = Terms {
-        group: group(args.group.as_deref())?,
+    let terms = ServeOptions {
+        group: resolve_socket_gid(args.group.as_deref())?,
         mode: args.mode,
-        tcp: clients(args)?,
-        idle: args.idle.and_then(given).or((!open.is_empty() && args.listen.is_empty()).then_some(IDLE)),
+        tcp: tcp_client_policy(args)?,
+        idle: args
+            .idle
+            .and_then(positive_duration)
+            .or((!open.is_empty() && args.listen.is_empty()).then_some(IDLE_TIMEOUT)),
     };
     let mut listening: Vec<Listening> = open.into_iter().map(Listening::Open).collect();
     listening.extend(args.listen.iter().map(|address| match address {
@@ -58,7 +63,7 @@ pub(super) fn run(node: &Node, args: &Api) -> Result<i32> {
         listening.push(Listening::Unix(node.engine().roots().run_root.join("docker.sock")));
     }
     if !args.listen_stdin {
-        own_sockets(node, &listening);
+        mark_own_sockets(node, &listening);
     }
     let served = skep_api::Node {
         engine: node.engine().clone(),
@@ -66,10 +71,10 @@ pub(super) fn run(node: &Node, args: &Api) -> Result<i32> {
         environment: context::environment(),
         builds: BuildRelay::new(node.engine().clone(), buildkit::server()),
     };
-    skep_net::have_descriptors();
-    agent::keep_memory_small(PAUSE);
+    skep_net::raise_open_file_limit();
+    agent::spawn_memory_trimmer(TRIM_INTERVAL);
     context::block_on(async {
-        let stop = told_to_end()?;
+        let stop = shutdown_signal()?;
         Ok(skep_api::serve(served, listening, &terms, stop).await?)
     })?;
     Ok(0)
@@ -83,7 +88,7 @@ fn take_stdin() -> std::io::Result<OwnedFd> {
 }
 
 /// Marks the Unix sockets as this node's, so that `skep` commands accept a `DOCKER_HOST` that points to one of them.
-fn own_sockets(node: &Node, listening: &[Listening]) {
+fn mark_own_sockets(node: &Node, listening: &[Listening]) {
     let run_root = &node.engine().roots().run_root;
     let path = |listening: &Listening| match listening {
         // Skip a socket on which another server is listening.
@@ -92,7 +97,7 @@ fn own_sockets(node: &Node, listening: &[Listening]) {
         Listening::Tcp(_) => None,
     };
     for socket in listening.iter().filter_map(path) {
-        if let Err(error) = docker_host::own_socket(&socket, run_root) {
+        if let Err(error) = docker_host::register_own_socket(&socket, run_root) {
             tracing::warn!(socket = %socket.display(), %error, "cannot mark the socket as this node's; skep commands \
                          will treat it as another engine's");
         }
@@ -103,7 +108,7 @@ fn own_sockets(node: &Node, listening: &[Listening]) {
 ///
 /// # Errors
 /// The signal handlers cannot be installed.
-pub(super) fn told_to_end() -> Result<impl Future<Output = ()>> {
+pub(super) fn shutdown_signal() -> Result<impl Future<Output = ()>> {
     let (mut ended, mut interrupted) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     Ok(async move {
         // Cancel safe: both only wait.
@@ -115,7 +120,7 @@ pub(super) fn told_to_end() -> Result<impl Future<Output = ()>> {
 }
 
 /// Makes this process exit when its parent agent does.
-fn end_with(agent: i32) -> Result<()> {
+fn exit_with_parent(agent: i32) -> Result<()> {
     set_pdeathsig(Signal::SIGTERM).context("cannot set the parent-death signal")?;
     if getppid().as_raw() != agent {
         bail!("the agent that started this API server has exited");
@@ -126,7 +131,7 @@ fn end_with(agent: i32) -> Result<()> {
 }
 
 /// Which clients may connect over TCP.
-fn clients(args: &Api) -> Result<TcpClients> {
+fn tcp_client_policy(args: &Api) -> Result<TcpClients> {
     match (&args.tlscacert, &args.tlscert, &args.tlskey, args.insecure_tcp) {
         (None, None, None, false) => Ok(TcpClients::Nobody),
         (None, None, None, true) => Ok(TcpClients::Everybody),
@@ -143,15 +148,15 @@ fn clients(args: &Api) -> Result<TcpClients> {
 }
 
 /// The GID for the sockets: that of the requested group, or else of `docker` if that group exists.
-pub(super) fn group(asked: Option<&str>) -> Result<Option<u32>> {
+pub(super) fn resolve_socket_gid(asked: Option<&str>) -> Result<Option<u32>> {
     let groups = fs::read_to_string("/etc/group").unwrap_or_default();
-    let Some(name) = asked else { return Ok(number_of(&groups, GROUP)) };
-    let number = name.parse().ok().or_else(|| number_of(&groups, name));
+    let Some(name) = asked else { return Ok(find_gid(&groups, GROUP)) };
+    let number = name.parse().ok().or_else(|| find_gid(&groups, name));
     number.map(Some).with_context(|| format!("group {name} does not exist; create it with groupadd --system {name}"))
 }
 
 /// Looks up a group's GID in the contents of group(5).
-fn number_of(groups: &str, name: &str) -> Option<u32> {
+fn find_gid(groups: &str, name: &str) -> Option<u32> {
     let rest = groups.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
     rest.split(':').nth(1)?.parse().ok()
 }
@@ -164,9 +169,9 @@ mod tests {
     #[test]
     fn groups_are_found_by_their_whole_name() {
         let groups = "root:x:0:\ndockers:x:7:\ndocker:x:999:ann,bob\n";
-        assert_eq!((number_of(groups, "docker"), number_of(groups, "dock")), (Some(999), None));
-        assert_eq!(group(Some("1234")).unwrap(), Some(1234));
-        assert!(group(Some("no such group")).unwrap_err().to_string().contains("groupadd"));
+        assert_eq!((find_gid(groups, "docker"), find_gid(groups, "dock")), (Some(999), None));
+        assert_eq!(resolve_socket_gid(Some("1234")).unwrap(), Some(1234));
+        assert!(resolve_socket_gid(Some("no such group")).unwrap_err().to_string().contains("groupadd"));
     }
 
     #[test]
@@ -183,10 +188,10 @@ mod tests {
             tlscert: file.map(Into::into),
             tlskey: file.map(Into::into),
         };
-        assert_eq!(clients(&args(None, false)).unwrap(), TcpClients::Nobody);
-        assert_eq!(clients(&args(None, true)).unwrap(), TcpClients::Everybody);
-        assert!(matches!(clients(&args(Some("/a.pem"), false)).unwrap(), TcpClients::Certified(_)));
-        clients(&args(Some("/a.pem"), true)).unwrap_err();
-        clients(&Api { tlskey: None, ..args(Some("/a.pem"), false) }).unwrap_err();
+        assert_eq!(tcp_client_policy(&args(None, false)).unwrap(), TcpClients::Nobody);
+        assert_eq!(tcp_client_policy(&args(None, true)).unwrap(), TcpClients::Everybody);
+        assert!(matches!(tcp_client_policy(&args(Some("/a.pem"), false)).unwrap(), TcpClients::Certified(_)));
+        tcp_client_policy(&args(Some("/a.pem"), true)).unwrap_err();
+        tcp_client_policy(&Api { tlskey: None, ..args(Some("/a.pem"), false) }).unwrap_err();
     }
 }

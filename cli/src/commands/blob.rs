@@ -10,14 +10,14 @@ use skep_engine::docker::blob::{Blob, BlobSpec, Data};
 use skep_engine::docker::mount::Driver;
 use skep_engine::swarm::Swarm;
 
-use super::inspect::show;
+use super::inspect::print_objects;
 use super::service::converge;
 use crate::args::blob::{Command, Kind};
 use crate::args::config::Config;
 use crate::args::secret::Secret;
 use crate::args::{ListFlags, ProgressFlags};
 use crate::context::{self, Node};
-use crate::failure::{self, each};
+use crate::failure::{self, for_each_name};
 use crate::format::human;
 use crate::format::output::{self, List};
 use crate::parse::{env, filter};
@@ -58,12 +58,12 @@ fn run<K: Kind>(
         Command::Inspect(args) => inspect(node, kind, &args.names, args.format.as_deref(), args.pretty),
         Command::Ls(args) => list(node, kind, &args.list),
         Command::Rm(args) => remove(node, kind, &args.names),
-        Command::Rollback(args) => change(node, &args.name, &args.progress, async |swarm| {
+        Command::Rollback(args) => change_version(node, &args.name, &args.progress, async |swarm| {
             Ok(swarm.roll_back_blob(kind, &args.name, args.version).await?)
         }),
         Command::Update(args) => {
             let data = read(kind, &args.file)?;
-            change(node, &args.name, &args.progress, async |swarm| {
+            change_version(node, &args.name, &args.progress, async |swarm| {
                 Ok(swarm.update_blob(kind, &args.name, &data, args.on_change.as_deref()).await?)
             })
         }
@@ -99,13 +99,14 @@ fn read(kind: BlobKind, file: &str) -> Result<Data> {
 }
 
 fn create(node: &Node, kind: BlobKind, spec: &BlobSpec) -> Result<i32> {
-    let id = context::block_on_here(async { Ok(node.engine().swarm().await?.create_blob(kind, spec).await?) })?;
+    let id =
+        context::block_on_current_thread(async { Ok(node.engine().swarm().await?.create_blob(kind, spec).await?) })?;
     output::line(id)?;
     Ok(0)
 }
 
 /// Switches to another version, and waits for the affected services to converge.
-fn change(
+fn change_version(
     node: &Node,
     name: &str,
     flags: &ProgressFlags,
@@ -123,12 +124,13 @@ fn change(
 }
 
 fn history(node: &Node, kind: BlobKind, name: &str, format: Option<&str>, quiet: bool) -> Result<i32> {
-    let versions = context::block_on_here(async { Ok(node.engine().swarm().await?.blob_history(kind, name).await?) })?;
+    let versions =
+        context::block_on_current_thread(async { Ok(node.engine().swarm().await?.blob_history(kind, name).await?) })?;
     let now = jiff::Timestamp::now();
     let row = |used: &UsedVersion| {
         json!({
             "Version": used.version.number.to_string(),
-            "CreatedAt": docker::moment(&used.version.created_at).map(|then| human::ago(then, now)).unwrap_or_default(),
+            "CreatedAt": docker::parse_json_time(&used.version.created_at).map(|then| human::ago(then, now)).unwrap_or_default(),
             "Current": if used.is_in_force { "*" } else { "" },
             "Services": used.services.join(","),
         })
@@ -140,27 +142,27 @@ fn history(node: &Node, kind: BlobKind, name: &str, format: Option<&str>, quiet:
 }
 
 /// A secret or config as Docker's inspect JSON.
-pub(super) fn object(node: &Node, kind: BlobKind, name: &str) -> Result<Value> {
+pub(super) fn inspect_json(node: &Node, kind: BlobKind, name: &str) -> Result<Value> {
     Ok(serde_json::to_value(find(node, kind, name)?)?)
 }
 
 fn find(node: &Node, kind: BlobKind, name: &str) -> Result<Blob> {
-    context::block_on_here(async { Ok(node.engine().swarm().await?.blob(kind, name).await?) })
+    context::block_on_current_thread(async { Ok(node.engine().swarm().await?.blob(kind, name).await?) })
 }
 
 fn inspect(node: &Node, kind: BlobKind, names: &[String], format: Option<&str>, pretty: bool) -> Result<i32> {
     if !pretty {
-        return show(names, format, |name| object(node, kind, name));
+        return print_objects(names, format, |name| inspect_json(node, kind, name));
     }
-    if output::given(format).is_some() {
+    if output::non_empty_format(format).is_some() {
         bail!("--format is incompatible with human friendly format");
     }
-    each(names, |name| Ok(page(kind, &find(node, kind, name)?)))
+    for_each_name(names, |name| Ok(format_pretty(kind, &find(node, kind, name)?)))
 }
 
 /// Formats a secret or config for `inspect --pretty`.
-fn page(kind: BlobKind, blob: &Blob) -> String {
-    let time = |text: &str| docker::moment(text).map(human::local_time).unwrap_or_default();
+fn format_pretty(kind: BlobKind, blob: &Blob) -> String {
+    let time = |text: &str| docker::parse_json_time(text).map(human::local_time).unwrap_or_default();
     let labels = blob.spec.labels.iter().flatten().map(|(key, value)| match value.as_str() {
         "" => format!("\n - {key}"),
         value => format!("\n - {key}={value}"),
@@ -186,9 +188,10 @@ fn page(kind: BlobKind, blob: &Blob) -> String {
 }
 
 fn list(node: &Node, kind: BlobKind, args: &ListFlags) -> Result<i32> {
-    let request = ListBlobs { filters: filter::all(&args.filter) };
+    let request = ListBlobs { filters: filter::to_filters(&args.filter) };
     request.check()?;
-    let blobs = context::block_on_here(async { Ok(node.engine().swarm().await?.list_blobs(kind, &request).await?) })?;
+    let blobs =
+        context::block_on_current_thread(async { Ok(node.engine().swarm().await?.list_blobs(kind, &request).await?) })?;
     let [id, name, created, updated] =
         [("ID", "ID"), ("NAME", "Name"), ("CREATED", "CreatedAt"), ("UPDATED", "UpdatedAt")];
     let columns = match kind {
@@ -203,7 +206,7 @@ fn list(node: &Node, kind: BlobKind, args: &ListFlags) -> Result<i32> {
 
 fn row(kind: BlobKind, blob: &Blob) -> Value {
     let now = jiff::Timestamp::now();
-    let ago = |text: &str| docker::moment(text).map(|then| human::ago(then, now)).unwrap_or_default();
+    let ago = |text: &str| docker::parse_json_time(text).map(|then| human::ago(then, now)).unwrap_or_default();
     let labels = blob.spec.labels.clone().unwrap_or_default();
     let listed: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let mut row = json!({
@@ -223,6 +226,6 @@ fn row(kind: BlobKind, blob: &Blob) -> Value {
 fn remove(node: &Node, kind: BlobKind, names: &[String]) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        failure::each_named(names, async |name| swarm.remove_blob(kind, name).await).await
+        failure::for_each_name_async(names, async |name| swarm.remove_blob(kind, name).await).await
     })
 }

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use super::container::prune::{confirmed, total};
+use super::container::prune::{print_reclaimed_space, prompt_confirmation};
 use super::image;
 use crate::args::build::{Command, Prune};
 use crate::args::image::Command as OfImage;
@@ -19,9 +19,9 @@ pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
 
 fn prune(node: &Node, args: &Prune) -> Result<i32> {
     let going = if args.all { "all build cache" } else { "all dangling build cache" };
-    if !args.force && !confirmed(&format!("WARNING! This will remove {going}."))? {
+    if !args.force && !prompt_confirmation(&format!("WARNING! This will remove {going}."))? {
         return Ok(0);
     }
-    total(node.engine().prune_builds(&filter::all(&args.filter))?)?;
+    print_reclaimed_space(node.engine().prune_builds(&filter::to_filters(&args.filter))?)?;
     Ok(0)
 }

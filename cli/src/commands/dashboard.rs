@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::{self, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use skep_api::{Listening, TcpClients, Terms};
+use skep_api::{Listening, ServeOptions, TcpClients};
 use skep_dashboard::{Certificate, Token};
 use skep_engine::host::hostname;
 
@@ -15,7 +15,7 @@ use crate::format::output;
 use crate::parse::listen::Address;
 
 /// Where the dashboard listens, and how clients authenticate.
-struct Place {
+struct DashboardListener {
     listening: Listening,
     tcp: TcpClients,
     /// `None` for a Unix socket, whose file mode controls access.
@@ -35,17 +35,22 @@ pub(super) fn run(node: &Node, args: &Dashboard) -> Result<i32> {
             swarm.networks().await?;
         }
         let place = match &args.listen {
-            Some(Address::Tcp(address)) => over_tcp(*address, own.node_addr.as_deref().unwrap_or_default(), args)?,
-            Some(Address::Unix(path)) => at_socket(path.clone(), args)?,
-            None => at_socket(node.engine().roots().run_root.join("dashboard.sock"), args)?,
+            Some(Address::Tcp(address)) => listen_tcp(*address, own.node_addr.as_deref().unwrap_or_default(), args)?,
+            Some(Address::Unix(path)) => listen_unix(path.clone(), args)?,
+            None => listen_unix(node.engine().roots().run_root.join("dashboard.sock"), args)?,
         };
-        let terms = Terms { group: api::group(args.group.as_deref())?, mode: 0o660, tcp: place.tcp, idle: None };
+        let terms = ServeOptions {
+            group: api::resolve_socket_gid(args.group.as_deref())?,
+            mode: 0o660,
+            tcp: place.tcp,
+            idle: None,
+        };
         let dashboard = skep_dashboard::Dashboard {
             engine: node.engine().clone(),
             may_change: args.allow_changes,
             token: place.token,
         };
-        let stop = api::told_to_end()?;
+        let stop = api::shutdown_signal()?;
         output::print(&place.said)?;
         Ok(skep_dashboard::serve(dashboard, place.listening, &terms, stop).await?)
     })?;
@@ -53,7 +58,7 @@ pub(super) fn run(node: &Node, args: &Dashboard) -> Result<i32> {
 }
 
 /// Listens on a Unix socket. Anyone who can open it has access; remote users forward it over SSH.
-fn at_socket(path: PathBuf, args: &Dashboard) -> Result<Place> {
+fn listen_unix(path: PathBuf, args: &Dashboard) -> Result<DashboardListener> {
     if args.tlscert.is_some() || args.tlskey.is_some() {
         bail!("--tlscert and --tlskey are for --listen tcp://ADDRESS:PORT: a unix socket does not use TLS");
     }
@@ -64,20 +69,20 @@ fn at_socket(path: PathBuf, args: &Dashboard) -> Result<Place> {
         path = path.display(),
         host = hostname()
     );
-    Ok(Place { listening: Listening::Unix(path), tcp: TcpClients::Nobody, token: None, said })
+    Ok(DashboardListener { listening: Listening::Unix(path), tcp: TcpClients::Nobody, token: None, said })
 }
 
 /// Listens on TCP. Anyone with the printed URL, which contains the token, has access.
-fn over_tcp(address: SocketAddr, own: &str, args: &Dashboard) -> Result<Place> {
+fn listen_tcp(address: SocketAddr, own: &str, args: &Dashboard) -> Result<DashboardListener> {
     if args.group.is_some() {
         bail!("--group is for a unix socket: over TCP, the token controls access");
     }
     let listener = TcpListener::bind(address).with_context(|| format!("cannot listen on tcp://{address}"))?;
-    let reached = reached_at(listener.local_addr().context("a socket has no address")?, own);
+    let reached = reachable_address(listener.local_addr().context("a socket has no address")?, own);
     let shown = match (&args.tlscert, &args.tlskey) {
         (Some(certificate), Some(key)) => Some(Certificate::read(certificate, key)?),
         (None, None) if address.ip().is_loopback() => None,
-        (None, None) => Some(Certificate::made_for(vec![hostname(), reached.ip().to_string()])?),
+        (None, None) => Some(Certificate::self_signed(vec![hostname(), reached.ip().to_string()])?),
         _ => bail!("--tlscert and --tlskey must be used together"),
     };
     let token = Token::random();
@@ -90,11 +95,11 @@ fn over_tcp(address: SocketAddr, own: &str, args: &Dashboard) -> Result<Place> {
         );
     }
     let tcp = TcpClients::Asked(shown.map(|shown| shown.identity));
-    Ok(Place { listening: Listening::Open(listener.into()), tcp, token: Some(token), said })
+    Ok(DashboardListener { listening: Listening::Open(listener.into()), tcp, token: Some(token), said })
 }
 
 /// The address to print for a listener: for a wildcard address, the node's swarm address.
-fn reached_at(listening: SocketAddr, own: &str) -> SocketAddr {
+fn reachable_address(listening: SocketAddr, own: &str) -> SocketAddr {
     let ip = listening.ip();
     let reached = if ip.is_unspecified() { own.parse().unwrap_or(ip) } else { ip };
     SocketAddr::new(reached, listening.port())
@@ -112,7 +117,7 @@ mod tests {
 
     #[test]
     fn an_address_is_one_that_others_reach() {
-        let at = |listening: &str, own| reached_at(listening.parse().unwrap(), own).to_string();
+        let at = |listening: &str, own| reachable_address(listening.parse().unwrap(), own).to_string();
         assert_eq!(at("0.0.0.0:8443", "10.0.0.1"), "10.0.0.1:8443");
         assert_eq!(at("[::]:8443", "10.0.0.1"), "10.0.0.1:8443");
         assert_eq!(at("0.0.0.0:8443", ""), "0.0.0.0:8443");
@@ -121,16 +126,16 @@ mod tests {
 
     #[test]
     fn what_comes_over_tcp_has_a_token_and_is_encrypted_where_others_could_read_it() {
-        let own = over_tcp("127.0.0.1:0".parse().unwrap(), "", &args(None)).unwrap();
+        let own = listen_tcp("127.0.0.1:0".parse().unwrap(), "", &args(None)).unwrap();
         let token = own.token.unwrap();
         assert!(own.said.contains("http://127.0.0.1:") && own.said.contains(&format!("/?token={}\n", token.as_str())));
         assert_eq!(own.tcp, TcpClients::Asked(None));
-        let open = over_tcp("0.0.0.0:0".parse().unwrap(), "127.0.0.1", &args(None)).unwrap();
+        let open = listen_tcp("0.0.0.0:0".parse().unwrap(), "127.0.0.1", &args(None)).unwrap();
         assert!(open.said.contains("https://127.0.0.1:") && open.said.contains("fingerprint"), "{}", open.said);
         assert!(open.token.is_some() && matches!(open.tcp, TcpClients::Asked(Some(_))));
-        let half = over_tcp("127.0.0.1:0".parse().unwrap(), "", &args(Some("/a.pem"))).map(drop).unwrap_err();
+        let half = listen_tcp("127.0.0.1:0".parse().unwrap(), "", &args(Some("/a.pem"))).map(drop).unwrap_err();
         assert!(half.to_string().contains("must be used together"));
-        assert!(at_socket("/d.sock".into(), &args(Some("/a.pem"))).is_err());
-        assert!(at_socket("/d.sock".into(), &args(None)).unwrap().said.contains("ssh -N -L 8080:/d.sock "));
+        assert!(listen_unix("/d.sock".into(), &args(Some("/a.pem"))).is_err());
+        assert!(listen_unix("/d.sock".into(), &args(None)).unwrap().said.contains("ssh -N -L 8080:/d.sock "));
     }
 }

@@ -11,22 +11,22 @@ use super::{container, image, volume};
 use crate::args::system::Df;
 use crate::context::Node;
 use crate::format::human;
-use crate::format::output::{self, List, given};
+use crate::format::output::{self, List, non_empty_format};
 
 /// `system df`
 pub(super) fn run(node: &Node, args: &Df) -> Result<i32> {
     let usage = node.engine().disk_usage(&Kind::ALL)?;
-    let format = given(args.format.as_deref()).filter(|format| *format != "table");
+    let format = non_empty_format(args.format.as_deref()).filter(|format| *format != "table");
     match (args.verbose, format) {
         (false, _) => summary(&usage).print(format, None)?,
-        (true, None) => details(&usage)?,
-        (true, Some(format)) => output::single(whole(&usage), format)?,
+        (true, None) => print_details(&usage)?,
+        (true, Some(format)) => output::print_single(verbose_json(&usage), format)?,
     }
     Ok(0)
 }
 
 /// One line of the summary.
-fn sums(kind: Kind, usage: &DiskUsage) -> Value {
+fn summary_row(kind: Kind, usage: &DiskUsage) -> Value {
     let Totals { active, total, reclaimable, size } = kind.totals(usage);
     let mut free = human::size(reclaimable as f64, 4);
     if size > 0 {
@@ -56,7 +56,7 @@ fn summary(usage: &DiskUsage) -> List<'static> {
             ("RECLAIMABLE", "Reclaimable"),
         ],
         more: &[],
-        rows: Kind::ALL.map(|kind| sums(kind, usage)).to_vec(),
+        rows: Kind::ALL.map(|kind| summary_row(kind, usage)).to_vec(),
     }
 }
 
@@ -65,17 +65,21 @@ fn rows(usage: &DiskUsage, no_trunc: bool) -> [Vec<Value>; 3] {
     let now = Timestamp::now();
     [
         usage.images.iter().filter_map(|image| image::list::first_row(image, no_trunc, now)).collect(),
-        usage.containers.iter().map(|container| container::list::row(&alone(container), now, no_trunc)).collect(),
+        usage
+            .containers
+            .iter()
+            .map(|container| container::list::row(&without_image_size(container), now, no_trunc))
+            .collect(),
         usage.volumes.iter().map(volume::row).collect(),
     ]
 }
 
 /// A container without the size of its image, which is reported with the image.
-fn alone(container: &Summary) -> Summary {
+fn without_image_size(container: &Summary) -> Summary {
     Summary { size_root_fs: None, ..container.clone() }
 }
 
-fn details(usage: &DiskUsage) -> Result<()> {
+fn print_details(usage: &DiskUsage) -> Result<()> {
     let [images, containers, volumes] = rows(usage, false);
     output::print("Images space usage:\n\n")?;
     let columns = &[
@@ -122,9 +126,9 @@ fn details(usage: &DiskUsage) -> Result<()> {
 }
 
 /// All of it as one object, for a template.
-fn whole(usage: &DiskUsage) -> Value {
+fn verbose_json(usage: &DiskUsage) -> Value {
     let [images, containers, volumes] =
-        rows(usage, true).map(|rows| rows.into_iter().map(output::plain).collect::<Vec<_>>());
+        rows(usage, true).map(|rows| rows.into_iter().map(output::without_method_field).collect::<Vec<_>>());
     json!({ "Images": images, "Containers": containers, "Volumes": volumes, "BuildCache": usage.build_cache })
 }
 
@@ -151,7 +155,7 @@ mod tests {
             build_cache: vec![BuildCache { size: 2_000, ..BuildCache::default() }],
         };
         let lines = Kind::ALL.map(|kind| {
-            let row = sums(kind, &usage);
+            let row = summary_row(kind, &usage);
             ["TotalCount", "Active", "Size", "Reclaimable"].map(|field| row[field].as_str().unwrap_or("")).join(" ")
         });
         assert_eq!(lines, ["2 1 3kB 1kB (33%)", "3 2 40B 20B (50%)", "3 1 20B 15B (75%)", "1 0 2kB 2kB (100%)"]);

@@ -60,7 +60,7 @@ fn connect(node: &Node) -> Result<UnixStream> {
         return Ok(socket);
     }
     node.engine().require_root()?;
-    let mut api = Command::new(context::own_program()?);
+    let mut api = Command::new(context::current_binary()?);
     api.args(node.flags())
         .args(["api", "--idle=1m", "--mode=0600"])
         .arg(format!("--listen=unix://{}", private.display()));

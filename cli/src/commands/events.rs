@@ -8,9 +8,9 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 use skep_engine::docker::event::Message;
-use skep_engine::events::{News, ReadEvents};
+use skep_engine::events::{EventItem, ReadEvents};
 use skep_engine::template::{self, Compiled, Data};
-use skep_engine::time::moment;
+use skep_engine::time::parse_time_arg;
 
 use crate::args::EventFlags;
 use crate::args::node::Events as OfNodes;
@@ -42,7 +42,7 @@ pub(super) fn run(node: &Node, args: &Events) -> Result<i32> {
 }
 
 /// `service events`
-pub(super) fn of_services(node: &Node, args: &OfServices) -> Result<i32> {
+pub(super) fn run_service_events(node: &Node, args: &OfServices) -> Result<i32> {
     let (form, request) = read(&args.flags)?;
     context::block_on(async {
         form.print_all(node.engine().swarm().await?.service_events(&args.services, request).await?).await
@@ -50,26 +50,27 @@ pub(super) fn of_services(node: &Node, args: &OfServices) -> Result<i32> {
 }
 
 /// `node events`
-pub(super) fn of_nodes(node: &Node, args: &OfNodes) -> Result<i32> {
+pub(super) fn run_node_events(node: &Node, args: &OfNodes) -> Result<i32> {
     let (form, request) = read(&args.flags)?;
     context::block_on(async {
         form.print_all(node.engine().swarm().await?.node_events(&args.nodes, request).await?).await
     })
 }
 
-fn read(flags: &EventFlags) -> Result<(Form, ReadEvents)> {
+fn read(flags: &EventFlags) -> Result<(EventFormat, ReadEvents)> {
     let now = Timestamp::now();
-    let at = |text: &Option<String>| text.as_deref().filter(|text| !text.is_empty()).map(|text| moment(text, now));
+    let at =
+        |text: &Option<String>| text.as_deref().filter(|text| !text.is_empty()).map(|text| parse_time_arg(text, now));
     let request = ReadEvents {
         since: at(&flags.since).transpose()?,
         until: at(&flags.until).transpose()?,
-        filters: filter::all(&flags.filter),
+        filters: filter::to_filters(&flags.filter),
     };
-    Ok((Form::read(flags.format.as_deref())?, request))
+    Ok((EventFormat::read(flags.format.as_deref())?, request))
 }
 
 /// The output format of events.
-enum Form {
+enum EventFormat {
     /// Docker's line.
     Line,
     /// One JSON object per line.
@@ -78,7 +79,7 @@ enum Form {
     Template(Compiled),
 }
 
-impl Form {
+impl EventFormat {
     /// Parses `--format` and renders it once, so that an unknown field is rejected immediately.
     ///
     /// # Errors
@@ -88,7 +89,7 @@ impl Form {
             let reason = reason.trim_start_matches("template parsing error: ");
             anyhow::Error::from(Failure { message: format!("Error parsing format: {reason}"), code: 64 })
         };
-        match output::given(format) {
+        match output::non_empty_format(format) {
             None => Ok(Self::Line),
             Some("json" | "{{json .}}") => Ok(Self::Json),
             Some(text) => {
@@ -102,9 +103,9 @@ impl Form {
     async fn print_all(&self, mut events: skep_engine::events::Events) -> Result<i32> {
         while let Some(news) = events.next().await {
             match news? {
-                News::Event(event) if !self.print(&event)? => break,
-                News::Event(_) => {}
-                News::Notice(notice) => eprintln!("WARNING: incomplete events: {notice}"),
+                EventItem::Event(event) if !self.print(&event)? => break,
+                EventItem::Event(_) => {}
+                EventItem::Notice(notice) => eprintln!("WARNING: incomplete events: {notice}"),
             }
         }
         Ok(0)
@@ -175,16 +176,16 @@ mod tests {
 
     #[test]
     fn templates_name_fields_as_go_does_and_are_tried_before_anything_happens() {
-        let rendered = |format: &str| match Form::read(Some(format)).unwrap() {
-            Form::Template(template) => template.render(&fields(&event())).unwrap(),
-            Form::Line | Form::Json => panic!("{format}"),
+        let rendered = |format: &str| match EventFormat::read(Some(format)).unwrap() {
+            EventFormat::Template(template) => template.render(&fields(&event())).unwrap(),
+            EventFormat::Line | EventFormat::Json => panic!("{format}"),
         };
         assert_eq!(rendered("{{.Type}} {{.Actor.Attributes.name}} {{.TimeNano}}"), "container web 1700000000000000007");
         assert_eq!(rendered("{{index .Actor.Attributes \"image\"}}{{json .Actor.ID}}"), "nginx\"c0ffee\"");
-        assert!(matches!(Form::read(Some("")).unwrap(), Form::Line));
-        assert!(matches!(Form::read(Some("{{json .}}")).unwrap(), Form::Json));
+        assert!(matches!(EventFormat::read(Some("")).unwrap(), EventFormat::Line));
+        assert!(matches!(EventFormat::read(Some("{{json .}}")).unwrap(), EventFormat::Json));
         for wrong in ["{{.Nonsense}}", "{{nonsense}}", "{{"] {
-            let refused = Form::read(Some(wrong)).map(drop).unwrap_err();
+            let refused = EventFormat::read(Some(wrong)).map(drop).unwrap_err();
             let refused = refused.downcast_ref::<Failure>().unwrap();
             assert!(refused.code == 64 && refused.message.starts_with("Error parsing format: template: "), "{refused}");
         }

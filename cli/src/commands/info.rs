@@ -47,18 +47,18 @@ const ORDER_WITHOUT_SWARM: [&str; 4] = ["LocalNodeState", "NodeID", "ControlAvai
 
 /// `info`
 pub(super) fn run(node: &Node, args: &Info) -> Result<i32> {
-    let (engine, format) = (node.engine(), output::given(args.format.as_deref()));
+    let (engine, format) = (node.engine(), output::non_empty_format(args.format.as_deref()));
     let info = match format {
         // Scripts may ask for any field that the Docker daemon reports.
         Some(_) => context::block_on(async { Ok(engine.daemon_info().await?) })?,
         None if engine.is_in_swarm() => context::block_on(async { Ok(engine.info().await?) })?,
         None => engine.machine_info()?,
     };
-    let facts = facts(&info)?;
+    let facts = info_json(&info)?;
     match format {
-        Some(format) => output::single(facts, format)?,
+        Some(format) => output::print_single(facts, format)?,
         None => {
-            output::print(&page(&facts))?;
+            output::print(&format_info(&facts))?;
             for warning in info.warnings.iter().flatten() {
                 eprintln!("WARNING: {warning}");
             }
@@ -67,22 +67,22 @@ pub(super) fn run(node: &Node, args: &Info) -> Result<i32> {
     Ok(0)
 }
 
-fn facts(info: &docker::Info) -> Result<Value> {
-    let mut facts = ordered(serde_json::to_value(info)?, &ORDER);
+fn info_json(info: &docker::Info) -> Result<Value> {
+    let mut facts = order_fields(serde_json::to_value(info)?, &ORDER);
     if let Some(swarm) = facts.get_mut("Swarm").filter(|swarm| swarm.get("Cluster").is_none()) {
-        *swarm = ordered(swarm.take(), &ORDER_WITHOUT_SWARM);
+        *swarm = order_fields(swarm.take(), &ORDER_WITHOUT_SWARM);
     }
     Ok(facts)
 }
 
 /// The fields that are named first, the others after them.
-fn ordered(object: Value, order: &[&str]) -> Value {
+fn order_fields(object: Value, order: &[&str]) -> Value {
     let Value::Object(mut fields) = object else { return object };
     let first: Vec<_> = order.iter().filter_map(|name| fields.shift_remove_entry(*name)).collect();
     Value::Object(first.into_iter().chain(fields).collect())
 }
 
-fn page(facts: &Value) -> String {
+fn format_info(facts: &Value) -> String {
     let get = |name: &str| match facts.get(name) {
         Some(Value::String(text)) => text.clone(),
         Some(other) => other.to_string(),
@@ -105,11 +105,11 @@ fn page(facts: &Value) -> String {
     ] {
         text.push_str(&format!(" {title}: {}\n", get(field)));
     }
-    text.push_str(&plugins_page(facts));
-    text.push_str(&devices_page(facts));
-    text.push_str(&swarm_page(facts.get("Swarm").unwrap_or(&Value::Null)));
+    text.push_str(&format_plugins(facts));
+    text.push_str(&format_devices(facts));
+    text.push_str(&format_swarm(facts.get("Swarm").unwrap_or(&Value::Null)));
     text.push_str(&format!(" Load Balancer: {}\n", get("LoadBalancer")));
-    text.push_str(&security_page(facts));
+    text.push_str(&format_security_options(facts));
     for (title, field) in [
         ("Kernel Version", "KernelVersion"),
         ("Operating System", "OperatingSystem"),
@@ -128,7 +128,7 @@ fn page(facts: &Value) -> String {
     text
 }
 
-fn plugins_page(facts: &Value) -> String {
+fn format_plugins(facts: &Value) -> String {
     let mut text = " Plugins:\n".to_owned();
     for kind in ["Volume", "Network", "Log"] {
         let drivers = facts.pointer(&format!("/Plugins/{kind}")).and_then(Value::as_array).cloned().unwrap_or_default();
@@ -139,7 +139,7 @@ fn plugins_page(facts: &Value) -> String {
 }
 
 /// Of `name=seccomp,profile=builtin`, the profile has a line of its own.
-fn security_page(facts: &Value) -> String {
+fn format_security_options(facts: &Value) -> String {
     let mut text = " Security Options:\n".to_owned();
     for option in facts.get("SecurityOptions").and_then(Value::as_array).into_iter().flatten() {
         for part in option.as_str().unwrap_or_default().split(',') {
@@ -153,7 +153,7 @@ fn security_page(facts: &Value) -> String {
     text
 }
 
-fn devices_page(facts: &Value) -> String {
+fn format_devices(facts: &Value) -> String {
     let listed = |name: &str| facts.get(name).and_then(Value::as_array).cloned().unwrap_or_default();
     let mut text = " CDI spec directories:\n".to_owned();
     for directory in listed("CDISpecDirs") {
@@ -170,7 +170,7 @@ fn devices_page(facts: &Value) -> String {
     text
 }
 
-fn swarm_page(swarm: &Value) -> String {
+fn format_swarm(swarm: &Value) -> String {
     let get = |name: &str| match swarm.get(name) {
         Some(Value::String(text)) => text.clone(),
         Some(other) => other.to_string(),
@@ -222,6 +222,6 @@ mod tests {
     #[test]
     fn all_that_confines_containers_is_named() {
         let facts = serde_json::json!({ "SecurityOptions": ["name=apparmor", "name=seccomp,profile=builtin"] });
-        assert_eq!(security_page(&facts), " Security Options:\n  apparmor\n  seccomp\n   Profile: builtin\n");
+        assert_eq!(format_security_options(&facts), " Security Options:\n  apparmor\n  seccomp\n   Profile: builtin\n");
     }
 }

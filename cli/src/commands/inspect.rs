@@ -16,11 +16,15 @@ const KINDS: [&str; 9] = ["container", "image", "network", "volume", "service", 
 
 /// `inspect`
 pub(super) fn run(node: &Node, args: &Inspect) -> Result<i32> {
-    show(&args.names, args.format.as_deref(), |name| object(node, name, args))
+    print_objects(&args.names, args.format.as_deref(), |name| find_any_object(node, name, args))
 }
 
 /// Prints the named objects. A name that is not found is reported on stderr and makes the exit code 1.
-pub(super) fn show(names: &[String], format: Option<&str>, object: impl Fn(&str) -> Result<Value>) -> Result<i32> {
+pub(super) fn print_objects(
+    names: &[String],
+    format: Option<&str>,
+    object: impl Fn(&str) -> Result<Value>,
+) -> Result<i32> {
     let mut found = Vec::new();
     let mut code = 0;
     for name in names {
@@ -36,15 +40,15 @@ pub(super) fn show(names: &[String], format: Option<&str>, object: impl Fn(&str)
     Ok(code)
 }
 
-fn object(node: &Node, name: &str, args: &Inspect) -> Result<Value> {
+fn find_any_object(node: &Node, name: &str, args: &Inspect) -> Result<Value> {
     if let Some(kind) = &args.r#type {
-        return of_kind(node, name, kind, args.size);
+        return find_object_of_kind(node, name, kind, args.size);
     }
     for kind in KINDS {
         if matches!(kind, "service" | "task" | "node" | "secret" | "config") && !node.engine().is_in_swarm() {
             continue;
         }
-        match of_kind(node, name, kind, args.size) {
+        match find_object_of_kind(node, name, kind, args.size) {
             Ok(found) => return Ok(found),
             Err(error) if failure::kind(&error).is_none_or(may_be_of_another_kind) => {}
             Err(error) => return Err(error),
@@ -59,17 +63,17 @@ fn may_be_of_another_kind(kind: ErrorKind) -> bool {
 }
 
 /// Looks up a name among the objects of one type.
-pub(super) fn of_kind(node: &Node, name: &str, kind: &str, size: bool) -> Result<Value> {
+pub(super) fn find_object_of_kind(node: &Node, name: &str, kind: &str, size: bool) -> Result<Value> {
     match kind {
-        "container" => container::inspect::object(node, name, size),
-        "image" => image::inspect::object(node, name, &PlatformChoice::default()),
-        "network" => network::inspect::object(node, name),
-        "volume" => volume::object(node, name),
-        "service" => service::inspect::object(node, name),
-        "task" => service::inspect::task(node, name),
-        "node" => nodes::object(node, name),
-        "secret" => blob::object(node, BlobKind::Secret, name),
-        "config" => blob::object(node, BlobKind::Config, name),
+        "container" => container::inspect::inspect_json(node, name, size),
+        "image" => image::inspect::inspect_json(node, name, &PlatformChoice::default()),
+        "network" => network::inspect::inspect_json(node, name),
+        "volume" => volume::inspect_json(node, name),
+        "service" => service::inspect::inspect_json(node, name),
+        "task" => service::inspect::inspect_task_json(node, name),
+        "node" => nodes::inspect_json(node, name),
+        "secret" => blob::inspect_json(node, BlobKind::Secret, name),
+        "config" => blob::inspect_json(node, BlobKind::Config, name),
         other => Err(anyhow!("{other:?} is not a kind of object")),
     }
 }

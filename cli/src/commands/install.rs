@@ -9,7 +9,7 @@ use skep_common::human::binary_size;
 use skep_engine::VERSION;
 use skep_engine::uninstall::StoredData;
 
-use super::container::prune::confirmed;
+use super::container::prune::prompt_confirmation;
 use super::swarm::agent_program;
 use crate::args::system::{Install, Uninstall};
 use crate::context::{self, Node};
@@ -32,7 +32,7 @@ pub(super) fn install(node: &Node, args: &Install) -> Result<i32> {
     let mut units_moved = false;
     if layout.is_packaged() {
         ensure!(
-            fs::canonicalize(context::own_program()?).ok() == fs::canonicalize(layout.binary()).ok(),
+            fs::canonicalize(context::current_binary()?).ok() == fs::canonicalize(layout.binary()).ok(),
             "a package of skep is installed: upgrade it with apt or dnf, or remove it first"
         );
         ensure!(!args.docker, "a package of skep is installed: install the package skep-docker for --docker");
@@ -105,7 +105,7 @@ pub(super) fn uninstall(node: &Node, args: &Uninstall) -> Result<i32> {
     let summary = describe(&engine.roots().root, data.as_ref(), args.purge);
     if args.force {
         output::line(&summary)?;
-    } else if !confirmed(&summary)? {
+    } else if !prompt_confirmation(&summary)? {
         bail!("nothing was changed; use --force to skip the confirmation");
     }
     let mut state = State::open()?;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use anyhow::{Result, bail};
 use serde_json::json;
-use skep_engine::migrate::{Docker, Fate, Item, Kind, Part, Plan, VolumeWay, Wishes};
+use skep_engine::migrate::{Docker, Item, Kind, MigrationAction, MigrationOptions, Part, Plan, VolumeMode};
 
 use super::container::lifecycle::warn;
-use super::container::prune::confirmed;
+use super::container::prune::prompt_confirmation;
 use crate::args::migrate::{Command, Docker as Flags};
 use crate::context::{self, Node};
 use crate::failure;
@@ -23,13 +23,13 @@ pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
 }
 
 fn docker(node: &Node, args: &Flags) -> Result<i32> {
-    let format = output::given(args.format.as_deref());
+    let format = output::non_empty_format(args.format.as_deref());
     if format.is_some() && !args.dry_run {
         bail!("--format applies only to the plan: add --dry-run");
     }
-    let wishes = Wishes {
+    let wishes = MigrationOptions {
         only: args.only.iter().map(|word| Part::read(word)).collect::<Result<_, _>>()?,
-        volumes: VolumeWay::read(&args.volumes)?,
+        volumes: VolumeMode::read(&args.volumes)?,
         live: args.live,
         start: args.start,
     };
@@ -39,29 +39,29 @@ fn docker(node: &Node, args: &Flags) -> Result<i32> {
         Ok((docker, plan))
     })?;
     if format.is_some() {
-        list(&plan).print(format, None)?;
+        plan_table(&plan).print(format, None)?;
         return Ok(0);
     }
-    let told = told(&plan);
-    let has_work = plan.items.iter().any(|item| item.fate == Fate::Comes);
+    let told = format_plan(&plan);
+    let has_work = plan.items.iter().any(|item| item.fate == MigrationAction::Comes);
     if args.dry_run || args.force || !has_work {
         output::print(&told)?;
     }
-    if args.dry_run || !has_work || !args.force && !confirmed(&told)? {
+    if args.dry_run || !has_work || !args.force && !prompt_confirmation(&told)? {
         return Ok(0);
     }
-    context::block_on(bring(node, &docker, &plan))
+    context::block_on(apply_plan(node, &docker, &plan))
 }
 
 /// Applies the plan's steps in order, continuing after errors.
-async fn bring(node: &Node, docker: &Docker, plan: &Plan) -> Result<i32> {
+async fn apply_plan(node: &Node, docker: &Docker, plan: &Plan) -> Result<i32> {
     let mut code = 0;
     for step in plan.steps() {
         for item in &step {
             output::line(format!("Bringing {} {}", item.kind.word(), item.name))?;
         }
         let progress = Arc::new(PullProgress::new(io::stdout().is_terminal(), false));
-        let brought = node.engine().bring(docker, &step, progress.clone()).await;
+        let brought = node.engine().apply_migration_step(docker, &step, progress.clone()).await;
         progress.finish();
         match brought {
             Ok(warnings) => warn(&warnings),
@@ -74,7 +74,7 @@ async fn bring(node: &Node, docker: &Docker, plan: &Plan) -> Result<i32> {
     Ok(code)
 }
 
-fn list(plan: &Plan) -> List<'static> {
+fn plan_table(plan: &Plan) -> List<'static> {
     let row = |item: &Item| json!({ "Kind": item.kind.word(), "Name": item.name, "Action": item.fate.word(), "Note": item.note });
     List {
         columns: &[("KIND", "Kind"), ("NAME", "Name"), ("ACTION", "Action"), ("NOTE", "Note")],
@@ -84,11 +84,11 @@ fn list(plan: &Plan) -> List<'static> {
 }
 
 /// The plan in plain lines.
-fn told(plan: &Plan) -> String {
+fn format_plan(plan: &Plan) -> String {
     let titles = [
-        (Fate::Comes, "This will bring over from docker:"),
-        (Fate::Here, "This is here already:"),
-        (Fate::Stays, "This cannot be brought over:"),
+        (MigrationAction::Comes, "This will bring over from docker:"),
+        (MigrationAction::Here, "This is here already:"),
+        (MigrationAction::Stays, "This cannot be brought over:"),
     ];
     let mut parts = Vec::new();
     for (fate, title) in titles {
@@ -98,7 +98,7 @@ fn told(plan: &Plan) -> String {
             parts.push(format!("{title}\n{lines}"));
         }
     }
-    if plan.items.iter().any(|item| item.kind == Kind::Container && item.fate == Fate::Comes) {
+    if plan.items.iter().any(|item| item.kind == Kind::Container && item.fate == MigrationAction::Comes) {
         parts.push(
             "Files that containers wrote outside of volumes are not migrated: save them as images with docker \
              commit.\n"
@@ -120,23 +120,23 @@ fn line(item: &Item) -> String {
 mod tests {
     use super::*;
 
-    fn item(kind: Kind, name: &str, fate: Fate, note: &str) -> Item {
-        Item::told(kind, name, fate, note)
+    fn item(kind: Kind, name: &str, fate: MigrationAction, note: &str) -> Item {
+        Item::without_work(kind, name, fate, note)
     }
 
     #[test]
     fn a_plan_is_told_by_what_becomes_of_things() {
-        assert_eq!(told(&Plan::default()), "There is nothing to bring over.\n");
+        assert_eq!(format_plan(&Plan::default()), "There is nothing to bring over.\n");
         let items = vec![
-            item(Kind::Volume, "data", Fate::Comes, ""),
-            item(Kind::Secret, "key", Fate::Stays, "docker tells nobody what it holds"),
-            item(Kind::Image, "busybox:latest", Fate::Here, ""),
-            item(Kind::Container, "web", Fate::Comes, "docker runs it"),
+            item(Kind::Volume, "data", MigrationAction::Comes, ""),
+            item(Kind::Secret, "key", MigrationAction::Stays, "docker tells nobody what it holds"),
+            item(Kind::Image, "busybox:latest", MigrationAction::Here, ""),
+            item(Kind::Container, "web", MigrationAction::Comes, "docker runs it"),
         ];
         let expected = "This will bring over from docker:\n  - volume data\n  - container web: docker runs it\n\n\
                         This is here already:\n  - image busybox:latest\n\n\
                         This cannot be brought over:\n  - secret key: docker tells nobody what it holds\n\n\
                         What containers have written outside of volumes stays: docker commit makes images of it.\n";
-        assert_eq!(told(&Plan { items }), expected);
+        assert_eq!(format_plan(&Plan { items }), expected);
     }
 }

@@ -51,24 +51,24 @@ pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
     };
     let is_server = matches!(command, Command::Agent(_) | Command::Api(_));
     if is_server {
-        leave_no_core();
+        disable_core_dumps();
     }
     let level = logging::level(cli.log_level.as_deref(), cli.debug, if is_server { "info" } else { "error" });
-    rootless::settle(&command, &mut cli.global)?;
-    docker_host::refuse(&command, &cli.global.run_root)?;
+    rootless::apply_user_directories(&command, &mut cli.global)?;
+    docker_host::reject_remote_target(&command, &cli.global.run_root)?;
     let node = Node::new(&cli.global, level.clone())?;
     let _presence = rootless::enter(&command, node.engine().roots())?;
     if let Command::Agent(agent) = &command {
-        let log = logging::start_aside(&level, agent.log_file.as_deref(), traces::wanted()?)?;
+        let log = logging::start_non_blocking(&level, agent.log_file.as_deref(), traces::from_environment()?)?;
         return agent::run(&node, agent, log);
     }
     logging::start(&level)?;
-    defaults::fill(&mut command)?;
-    verb(&node, command)
+    defaults::fill_unset_flags(&mut command)?;
+    run_command(&node, command)
 }
 
 /// A panic aborts, and a core dump would put the secrets and keys in memory on the disk. Containers have limits of their own.
-fn leave_no_core() {
+fn disable_core_dumps() {
     // Not 0, which the kernel ignores when it pipes dumps to a program (see fs/coredump.c).
     const NONE: u64 = 1;
     if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_CORE) {
@@ -76,7 +76,7 @@ fn leave_no_core() {
     }
 }
 
-fn verb(node: &Node, command: Command) -> Result<i32> {
+fn run_command(node: &Node, command: Command) -> Result<i32> {
     match command {
         Command::Builder(command) => builder::dispatch(node, command),
         Command::Container(command) => container::dispatch(node, command),
@@ -90,7 +90,7 @@ fn verb(node: &Node, command: Command) -> Result<i32> {
         Command::Service(command) => service::dispatch(node, command),
         Command::Stack(command) => stack::dispatch(node, command),
         Command::Compose(args) => compose::dispatch(node, *args),
-        Command::System(command) => of_system(node, command),
+        Command::System(command) => dispatch_system(node, command),
         Command::Info(args) => info::run(node, &args),
         Command::Events(args) => events::run(node, &args),
         Command::Version(args) => version::run(&args),
@@ -145,7 +145,7 @@ fn verb(node: &Node, command: Command) -> Result<i32> {
     }
 }
 
-fn of_system(node: &Node, command: system::Command) -> Result<i32> {
+fn dispatch_system(node: &Node, command: system::Command) -> Result<i32> {
     match command {
         system::Command::Check(args) => network::doctor::check(node, &args),
         system::Command::Df(args) => df::run(node, &args),

@@ -11,7 +11,7 @@ use skep_engine::services::tasks::ListTasks;
 use skep_engine::swarm::Role;
 use skep_engine::swarm::root::tls_status;
 
-use super::service::tasks::{self, capital};
+use super::service::tasks::{self, capitalize};
 use super::{events, top};
 use crate::args::node::{Command, Inspect, List as ListFlags, Names, Remove, Tasks, Update};
 use crate::context::{self, Node};
@@ -26,13 +26,13 @@ pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
         Command::Add(args) => add::run(node, &args),
         Command::Demote(args) => set_role(node, &args, Role::Worker),
-        Command::Events(args) => events::of_nodes(node, &args),
+        Command::Events(args) => events::run_node_events(node, &args),
         Command::Inspect(args) => inspect(node, &args),
         Command::Ls(args) => list(node, &args),
         Command::Promote(args) => set_role(node, &args, Role::Manager),
         Command::Ps(args) => ps(node, &args),
         Command::Rm(args) => remove(node, &args),
-        Command::Top(args) => top::of_nodes(node, &args),
+        Command::Top(args) => top::run_node_top(node, &args),
         Command::Update(args) => update(node, &args),
     }
 }
@@ -41,19 +41,19 @@ fn manager_status(node: &SwarmNode) -> String {
     let Some(status) = &node.manager_status else { return String::new() };
     let word = match status.leader {
         Some(true) => "Leader".to_owned(),
-        _ => capital(status.reachability.as_deref().unwrap_or_default()),
+        _ => capitalize(status.reachability.as_deref().unwrap_or_default()),
     };
     status.trouble.as_ref().map_or(word.clone(), |trouble| format!("{word} ({trouble})"))
 }
 
 fn list(node: &Node, args: &ListFlags) -> Result<i32> {
-    let request = ListNodes { filters: filter::all(&args.list.filter) };
+    let request = ListNodes { filters: filter::to_filters(&args.list.filter) };
     request.check()?;
     let (nodes, own, wanted) = context::block_on(async {
         let swarm = node.engine().swarm().await?;
         Ok((swarm.list_nodes(&request).await?, swarm.info().await?.node_id, swarm.wanted_tls_info().await?))
     })?;
-    let is_default_table = matches!(output::given(args.list.format.as_deref()), None | Some("table"));
+    let is_default_table = matches!(output::non_empty_format(args.list.format.as_deref()), None | Some("table"));
     let rows = nodes.iter().map(|node| row(node, &own, tls_status(node, &wanted), is_default_table)).collect();
     let list = List {
         columns: &[
@@ -86,8 +86,8 @@ fn row(node: &SwarmNode, own: &str, tls_status: &str, is_default_table: bool) ->
         "IDAndSelf": format!("{} {}", node.id, if is_self { "*" } else { " " }),
         "Self": is_self,
         "Hostname": node.hostname(),
-        "Status": capital(node.status.state.as_deref().unwrap_or_default()),
-        "Availability": capital(node.spec.availability.as_deref().unwrap_or_default()),
+        "Status": capitalize(node.status.state.as_deref().unwrap_or_default()),
+        "Availability": capitalize(node.spec.availability.as_deref().unwrap_or_default()),
         "ManagerStatus": manager_status(node),
         "TLSStatus": tls_status,
         "EngineVersion": node.description.engine.engine_version.as_ref().map(|version| format!("{version}{note}")),
@@ -97,7 +97,7 @@ fn row(node: &SwarmNode, own: &str, tls_status: &str, is_default_table: bool) ->
 }
 
 /// A node as Docker's inspect JSON.
-pub(crate) fn object(node: &Node, name: &str) -> Result<Value> {
+pub(crate) fn inspect_json(node: &Node, name: &str) -> Result<Value> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         Ok(serde_json::to_value(swarm.node(name).await?)?)
@@ -136,7 +136,7 @@ fn pretty(node: &SwarmNode) -> String {
     fn text(field: &Option<String>) -> &str {
         field.as_deref().unwrap_or_default()
     }
-    let created = docker::moment(&node.created_at).map(human::local_time).unwrap_or_default();
+    let created = docker::parse_json_time(&node.created_at).map(human::local_time).unwrap_or_default();
     let mut page = format!("ID:\t\t\t{}\n", node.id);
     let labels = node.spec.labels.as_ref().filter(|labels| !labels.is_empty());
     if let Some(labels) = labels {
@@ -149,9 +149,9 @@ fn pretty(node: &SwarmNode) -> String {
     let message = node.status.message.as_ref().filter(|message| !message.is_empty());
     page.push_str(&format!(
         "Status:\n State:\t\t\t{}\n{} Availability:         \t{}\n Address:\t\t{}\n",
-        capital(text(&node.status.state)),
+        capitalize(text(&node.status.state)),
         message.map(|message| format!(" Message:\t\t{message}\n")).unwrap_or_default(),
-        capital(text(&node.spec.availability)),
+        capitalize(text(&node.spec.availability)),
         text(&node.status.addr)
     ));
     if let Some(manager) = &node.manager_status {
@@ -192,7 +192,9 @@ fn update(node: &Node, args: &Update) -> Result<i32> {
         labels_removed: args.label_rm.clone(),
     };
     change.check()?;
-    context::block_on_here(async { Ok(node.engine().swarm().await?.change_node(&args.node, &change).await?) })?;
+    context::block_on_current_thread(async {
+        Ok(node.engine().swarm().await?.change_node(&args.node, &change).await?)
+    })?;
     output::line(&args.node)?;
     Ok(0)
 }
@@ -215,7 +217,7 @@ fn set_role(node: &Node, args: &Names, wanted: Role) -> Result<i32> {
 fn remove(node: &Node, args: &Remove) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        failure::each_named(&args.nodes, async |name| swarm.remove_node(name, args.force).await).await
+        failure::for_each_name_async(&args.nodes, async |name| swarm.remove_node(name, args.force).await).await
     })
 }
 
@@ -227,7 +229,7 @@ fn ps(node: &Node, args: &Tasks) -> Result<i32> {
         for name in &names {
             node_ids.push(swarm.node(name).await?.id);
         }
-        let filters = filter::all(&args.shown.list.filter);
+        let filters = filter::to_filters(&args.shown.list.filter);
         Ok(swarm.list_tasks(&ListTasks { node_ids, filters, ..ListTasks::default() }).await?)
     })?;
     tasks::print(found, &args.shown)?;

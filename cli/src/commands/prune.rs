@@ -7,7 +7,7 @@ use skep_engine::images::PruneImages;
 use skep_engine::networks::PruneNetworks;
 use skep_engine::volumes::PruneVolumes;
 
-use super::container::prune::{confirmed, list, total};
+use super::container::prune::{print_reclaimed_space, print_removed, prompt_confirmation};
 use super::{image, network};
 use crate::args::system::Prune;
 use crate::context::Node;
@@ -17,7 +17,7 @@ const FILTERS: [&str; 3] = ["label", "label!", "until"];
 
 /// `system prune`
 pub(super) fn run(node: &Node, args: &Prune) -> Result<i32> {
-    let filters = filter::all(&args.filter);
+    let filters = filter::to_filters(&args.filter);
     if args.volumes && !filters.values("until").is_empty() {
         bail!("the \"until\" filter is not supported with \"--volumes\"");
     }
@@ -29,23 +29,23 @@ pub(super) fn run(node: &Node, args: &Prune) -> Result<i32> {
     if args.all {
         images.filters.set("dangling", "false");
     }
-    if !args.force && !confirmed(&warning(args, &filters))? {
+    if !args.force && !prompt_confirmation(&warning(args, &filters))? {
         return Ok(0);
     }
     let pruned = node.engine().prune_containers(&containers)?;
-    list("Deleted Containers:", &pruned.containers_deleted)?;
+    print_removed("Deleted Containers:", &pruned.containers_deleted)?;
     let mut reclaimed = pruned.space_reclaimed;
     let networks = network::remove::prune_now(node, &networks);
     if args.volumes {
         let pruned = node.engine().prune_volumes(&volumes)?;
-        list("Deleted Volumes:", &pruned.volumes_deleted)?;
+        print_removed("Deleted Volumes:", &pruned.volumes_deleted)?;
         reclaimed += pruned.space_reclaimed;
     }
     reclaimed += image::remove::prune_now(node, &images)?;
     if removes_builds(&filters) {
         reclaimed += node.engine().prune_builds(&Filters::default())?;
     }
-    total(reclaimed)?;
+    print_reclaimed_space(reclaimed)?;
     // An unreachable swarm fails the network prune; report that last, so that the rest is still pruned.
     networks.map(|()| 0)
 }

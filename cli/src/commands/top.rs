@@ -13,17 +13,17 @@ use crate::format::human;
 use crate::format::output::{self, List};
 
 /// Maximum number of samples, a second apart, to wait for all nodes to report their tasks' usage.
-const LOOKS: usize = 5;
+const SAMPLES_MAX: usize = 5;
 /// Docker's placeholder for an unknown value.
 const UNKNOWN: &str = "--";
 
 /// `service top`
-pub(super) fn of_services(node: &Node, args: &OfServices) -> Result<i32> {
+pub(super) fn run_service_top(node: &Node, args: &OfServices) -> Result<i32> {
     run(node, UsageOf::Services, &args.services, &args.flags)
 }
 
 /// `node top`
-pub(super) fn of_nodes(node: &Node, args: &OfNodes) -> Result<i32> {
+pub(super) fn run_node_top(node: &Node, args: &OfNodes) -> Result<i32> {
     run(node, UsageOf::Nodes, &args.nodes, &args.flags)
 }
 
@@ -34,13 +34,13 @@ fn run(node: &Node, of: UsageOf, names: &[String], flags: &TopFlags) -> Result<i
             let usages = usages?;
             if flags.no_stream {
                 // A node on an earlier release never reports usage.
-                if number + 1 < LOOKS && usages.iter().any(|usage| usage.measured < usage.running) {
+                if number + 1 < SAMPLES_MAX && usages.iter().any(|usage| usage.measured < usage.running) {
                     continue;
                 }
                 print(&usages, flags)?;
                 return Ok(0);
             }
-            output::begin_anew(flags.format.as_deref())?;
+            output::clear_for_redraw(flags.format.as_deref())?;
             print(&usages, flags)?;
         }
         Ok(0)
@@ -78,8 +78,8 @@ pub(super) fn row(usage: &TasksUsage) -> Value {
         "CPUPerc": known(format!("{:.2}%", usage.nano_cpus as f64 / 1e7)),
         "MemUsage": known(format!("{} / {}", human::binary_size(memory), human::binary_size(limit))),
         "MemPerc": known(format!("{:.2}%", if limit > 0.0 { memory / limit * 100.0 } else { 0.0 })),
-        "NetIO": known(human::both_ways(usage.received_bytes, usage.sent_bytes)),
-        "BlockIO": known(human::both_ways(usage.read_bytes, usage.written_bytes)),
+        "NetIO": known(human::io_pair(usage.received_bytes, usage.sent_bytes)),
+        "BlockIO": known(human::io_pair(usage.read_bytes, usage.written_bytes)),
         "Restarts": usage.restarts.to_string(),
     })
 }

@@ -12,7 +12,7 @@ use crate::format::output;
 
 /// Whether the command line is only `--version`. Scripts run that often, and building the command tree would take
 /// longer than all the rest.
-pub(crate) fn is_all(words: &[OsString]) -> bool {
+pub(crate) fn is_version_only(words: &[OsString]) -> bool {
     matches!(words, [_, word] if word == "--version" || word == "-v")
 }
 
@@ -25,8 +25,8 @@ pub(crate) fn short() -> Result<i32> {
 /// `version`
 pub(crate) fn run(args: &Version) -> Result<i32> {
     let version = info::version();
-    if let Some(format) = output::given(args.format.as_deref()) {
-        output::single(json!({"Client": version, "Server": version}), format)?;
+    if let Some(format) = output::non_empty_format(args.format.as_deref()) {
+        output::print_single(json!({"Client": version, "Server": version}), format)?;
         return Ok(0);
     }
     output::print(&format!(
@@ -40,7 +40,7 @@ pub(crate) fn run(args: &Version) -> Result<i32> {
 }
 
 /// `compose version`. Tools choose their flags by it, so it prints the version of Docker Compose that skep follows.
-pub(crate) fn of_compose(args: &compose::Version) -> Result<i32> {
+pub(crate) fn run_compose_version(args: &compose::Version) -> Result<i32> {
     output::line(match args.format.as_str() {
         _ if args.short => COMPOSE_VERSION.to_owned(),
         "json" => json!({"version": format!("v{COMPOSE_VERSION}")}).to_string(),

@@ -6,11 +6,11 @@ use skep_common::names::natural_order;
 use skep_engine::docker::volume::{CreateRequest, Volume};
 use skep_engine::volumes::PruneVolumes;
 
-use super::container::prune::{confirmed, report};
-use super::inspect::show;
+use super::container::prune::{prompt_confirmation, report};
+use super::inspect::print_objects;
 use crate::args::volume::{Command, Create, Inspect, List as ListFlags, Prune, Remove};
 use crate::context::Node;
-use crate::failure::each;
+use crate::failure::for_each_name;
 use crate::format::human;
 use crate::format::output::{self, List};
 use crate::parse::{env, filter};
@@ -39,16 +39,16 @@ fn create(node: &Node, args: &Create) -> Result<i32> {
 }
 
 /// A volume as Docker's inspect JSON.
-pub(super) fn object(node: &Node, name: &str) -> Result<Value> {
+pub(super) fn inspect_json(node: &Node, name: &str) -> Result<Value> {
     Ok(serde_json::to_value(node.engine().inspect_volume(name)?)?)
 }
 
 fn inspect(node: &Node, args: &Inspect) -> Result<i32> {
-    show(&args.volumes, args.format.as_deref(), |name| object(node, name))
+    print_objects(&args.volumes, args.format.as_deref(), |name| inspect_json(node, name))
 }
 
 fn list(node: &Node, args: &ListFlags) -> Result<i32> {
-    let mut volumes = node.engine().list_volumes(&filter::all(&args.list.filter))?.volumes;
+    let mut volumes = node.engine().list_volumes(&filter::to_filters(&args.list.filter))?.volumes;
     volumes.sort_by(|a, b| natural_order(&a.name, &b.name));
     let rows = volumes.iter().map(row).collect();
     let list = List {
@@ -89,14 +89,14 @@ pub(super) fn row(volume: &Volume) -> Value {
 
 fn remove(node: &Node, args: &Remove) -> Result<i32> {
     node.runtime()?;
-    each(&args.volumes, |name| {
+    for_each_name(&args.volumes, |name| {
         node.engine().remove_volume(name, args.force)?;
         Ok(name.to_owned())
     })
 }
 
 fn prune(node: &Node, args: &Prune) -> Result<i32> {
-    let mut request = PruneVolumes { filters: filter::all(&args.filter) };
+    let mut request = PruneVolumes { filters: filter::to_filters(&args.filter) };
     if args.all {
         request.filters.set("all", "true");
     }
@@ -104,7 +104,7 @@ fn prune(node: &Node, args: &Prune) -> Result<i32> {
         true => "WARNING! This will remove all local volumes not used by at least one container.",
         false => "WARNING! This will remove anonymous local volumes not used by at least one container.",
     };
-    if !args.force && !confirmed(warning)? {
+    if !args.force && !prompt_confirmation(warning)? {
         return Ok(0);
     }
     let pruned = node.engine().prune_volumes(&request)?;

@@ -18,23 +18,23 @@ pub(crate) fn write(path: Option<&str>, what: &str, write: impl FnOnce(&File) ->
         // Bypass stdout's line buffer.
         return write(&File::from(io::stdout().as_fd().try_clone_to_owned()?));
     };
-    let path = place(path).map_err(|error| error.context(format!("failed to {what}")))?;
-    replace_by(&path, 0o600, Durability::Volatile, |file| write(file).map_err(Failed::Inside)).map_err(|error| {
+    let path = resolve_output_path(path).map_err(|error| error.context(format!("failed to {what}")))?;
+    replace_by(&path, 0o600, Durability::Volatile, |file| write(file).map_err(WriteError::Inside)).map_err(|error| {
         match error {
-            Failed::Inside(error) => error,
-            Failed::File(error) => error.into(),
+            WriteError::Inside(error) => error,
+            WriteError::File(error) => error.into(),
         }
     })
 }
 
-enum Failed {
+enum WriteError {
     Inside(anyhow::Error),
     File(FileError),
 }
 
-impl From<FileError> for Failed {
-    fn from(error: FileError) -> Failed {
-        Failed::File(error)
+impl From<FileError> for WriteError {
+    fn from(error: FileError) -> WriteError {
+        WriteError::File(error)
     }
 }
 
@@ -43,7 +43,7 @@ impl From<FileError> for Failed {
 ///
 /// # Errors
 /// The path cannot be a regular file.
-pub(crate) fn place(path: &Path) -> Result<PathBuf> {
+pub(crate) fn resolve_output_path(path: &Path) -> Result<PathBuf> {
     if let Some(directory) = path.parent().filter(|directory| !directory.as_os_str().is_empty())
         && !directory.exists()
     {
@@ -77,8 +77,8 @@ mod tests {
         File::create(at("file")).unwrap();
         symlink("socket", at("stdout")).unwrap();
         symlink("file", at("link")).unwrap();
-        assert!(place(&at("stdout")).unwrap_err().to_string().contains("got an irregular file"));
-        assert_eq!(place(&at("link")).unwrap(), at("file").canonicalize().unwrap());
-        assert_eq!(place(&at("new")).unwrap(), at("new"));
+        assert!(resolve_output_path(&at("stdout")).unwrap_err().to_string().contains("got an irregular file"));
+        assert_eq!(resolve_output_path(&at("link")).unwrap(), at("file").canonicalize().unwrap());
+        assert_eq!(resolve_output_path(&at("new")).unwrap(), at("new"));
     }
 }

@@ -31,7 +31,7 @@ pub(crate) fn local_time(time: Timestamp) -> String {
 }
 
 /// Formats a pair of I/O byte counts: `1.2kB / 648B`.
-pub(crate) fn both_ways(first: u64, second: u64) -> String {
+pub(crate) fn io_pair(first: u64, second: u64) -> String {
     format!("{} / {}", size(first as f64, 3), size(second as f64, 3))
 }
 

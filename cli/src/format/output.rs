@@ -25,10 +25,10 @@ pub(crate) struct List<'a> {
 impl List<'_> {
     /// Prints it: `-q` prints the `id_field` only.
     pub(crate) fn print(&self, format: Option<&str>, quiet: Option<&str>) -> Result<()> {
-        let text = match (quiet, given(format)) {
+        let text = match (quiet, non_empty_format(format)) {
             (Some(field), None) => self.rows.iter().map(|row| format!("{}\n", cell(row, field))).collect(),
             (_, None | Some("table")) => self.table(),
-            (_, Some("json")) => self.sorted_rows().map(|row| format!("{}\n", plain(row))).collect(),
+            (_, Some("json")) => self.sorted_rows().map(|row| format!("{}\n", without_method_field(row))).collect(),
             (_, Some(format)) => match format.strip_prefix("table") {
                 Some(rest) if rest.starts_with([' ', '\t']) || rest.starts_with("\\t") => {
                     self.templated_table(rest.trim_start())?
@@ -80,17 +80,17 @@ impl List<'_> {
 }
 
 /// The `--format` value, treating an empty one as unset.
-pub(crate) fn given(format: Option<&str>) -> Option<&str> {
+pub(crate) fn non_empty_format(format: Option<&str>) -> Option<&str> {
     format.filter(|format| !format.is_empty())
 }
 
 /// Clears the screen before a live table is redrawn, unless `--format` is given, as in Docker.
-pub(crate) fn begin_anew(format: Option<&str>) -> Result<()> {
-    if given(format).is_none() { print("\x1b[H\x1b[2J") } else { Ok(()) }
+pub(crate) fn clear_for_redraw(format: Option<&str>) -> Result<()> {
+    if non_empty_format(format).is_none() { print("\x1b[H\x1b[2J") } else { Ok(()) }
 }
 
 /// Removes the field that backs a row's template method.
-pub(crate) fn plain(mut row: Value) -> Value {
+pub(crate) fn without_method_field(mut row: Value) -> Value {
     if let Some(fields) = row.as_object_mut() {
         fields.shift_remove(template::METHOD);
     }
@@ -107,7 +107,7 @@ fn cell(row: &Value, field: &str) -> String {
 
 /// Prints the objects of an `inspect`: an array, or by a template one line each.
 pub(crate) fn inspect(objects: &[Value], format: Option<&str>) -> Result<()> {
-    let text = match given(format) {
+    let text = match non_empty_format(format) {
         None => format!("{}\n", indented(&Value::Array(objects.to_vec()))?),
         Some("json") => format!("{}\n", Value::Array(objects.to_vec())),
         Some(format) => {
@@ -124,7 +124,7 @@ pub(crate) fn inspect(objects: &[Value], format: Option<&str>) -> Result<()> {
 }
 
 /// Prints a single object; as JSON, it is not wrapped in an array.
-pub(crate) fn single(object: Value, format: &str) -> Result<()> {
+pub(crate) fn print_single(object: Value, format: &str) -> Result<()> {
     if format == "json" { line(object) } else { inspect(&[object], Some(format)) }
 }
 
@@ -178,14 +178,14 @@ mod tests {
         let list = List { rows, ..list() };
         assert_eq!(list.templated("{{json .}} {{.Label \"k\"}}").unwrap(), "{\"ID\":\"abc\"} v\n");
         assert!(list.templated("{{.IDAndSelf}}").is_err());
-        let rows: Vec<Value> = list.sorted_rows().map(plain).collect();
+        let rows: Vec<Value> = list.sorted_rows().map(without_method_field).collect();
         assert_eq!(rows, [json!({"ID": "abc"})]);
     }
 
     #[test]
     fn an_empty_format_is_none() {
-        assert_eq!(given(Some("")), None);
-        assert_eq!(given(Some("json")), Some("json"));
+        assert_eq!(non_empty_format(Some("")), None);
+        assert_eq!(non_empty_format(Some("json")), Some("json"));
     }
 
     #[test]

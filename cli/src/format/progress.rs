@@ -72,7 +72,7 @@ impl PullProgress {
             bar.set_length(total);
             bar.set_position(current);
         }
-        bar.set_message(words::of_layer(event));
+        bar.set_message(words::layer_status(event));
     }
 }
 
@@ -85,7 +85,7 @@ impl Progress for PullProgress {
             self.show_bar(bars, layer, &name, &event);
             return;
         }
-        let text = words::of_layer(&event);
+        let text = words::layer_status(&event);
         // Without a terminal, print only status changes, not byte counts.
         if event.count().is_none() && layer.said != text {
             layer.said.clone_from(&text);

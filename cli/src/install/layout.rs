@@ -44,7 +44,7 @@ impl Layout {
 
     /// The package's if one is installed; else at `prefix`, or where this binary is installed.
     pub(crate) fn on_host(prefix: Option<&Path>) -> Result<Self> {
-        let (own, packaged) = (context::own_program()?, Path::new(PACKAGE_PREFIX));
+        let (own, packaged) = (context::current_binary()?, Path::new(PACKAGE_PREFIX));
         let current = release::prefix_of(&own).filter(|current| *current == packaged);
         let prefix = release::package_marker(packaged).exists().then_some(packaged).or(prefix).or(current);
         Ok(Self::staged(Path::new("/"), prefix))
@@ -229,7 +229,7 @@ fn is_docker_socket_ours() -> bool {
 
 /// The licence texts of the unpacked tarball, or of the installation, that this binary is part of.
 fn bundled_documents() -> Result<Vec<(String, Vec<u8>)>> {
-    let directory = context::own_program()?.with_file_name("..").join(DOCUMENTS);
+    let directory = context::current_binary()?.with_file_name("..").join(DOCUMENTS);
     let read = |name: &str| Some((name.to_owned(), fs::read(directory.join(name)).ok()?));
     Ok(["LICENSE", "THIRD-PARTY-NOTICES"].into_iter().filter_map(read).collect())
 }

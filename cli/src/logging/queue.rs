@@ -8,7 +8,7 @@ use std::time::Duration;
 /// While this many bytes are queued, further lines are dropped.
 const BYTES_MAX: usize = 1 << 20;
 /// How long the process waits at exit for the queue to drain.
-const PATIENCE: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Accepts one line per write, and never blocks.
 #[derive(Default)]
@@ -25,14 +25,14 @@ struct State {
 }
 
 /// Dropping it waits for what has not been written yet.
-pub(crate) struct LastLines(pub(super) Arc<Queue>);
+pub(crate) struct FlushGuard(pub(super) Arc<Queue>);
 
 impl Queue {
     /// Starts the thread that writes to `sink`.
     pub(super) fn start(sink: impl Write + Send + 'static) -> io::Result<Arc<Self>> {
         let queue = Arc::new(Self::default());
         let own = queue.clone();
-        std::thread::Builder::new().name("log".to_owned()).spawn(move || own.pass_on(sink))?;
+        std::thread::Builder::new().name("log".to_owned()).spawn(move || own.run_writer(sink))?;
         Ok(queue)
     }
 
@@ -40,7 +40,7 @@ impl Queue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn pass_on(&self, mut sink: impl Write) {
+    fn run_writer(&self, mut sink: impl Write) {
         loop {
             let mut state = self.lock();
             while state.lines.is_empty() {
@@ -78,9 +78,9 @@ impl Write for &Queue {
     }
 }
 
-impl Drop for LastLines {
+impl Drop for FlushGuard {
     fn drop(&mut self) {
-        drop(self.0.changed.wait_timeout_while(self.0.lock(), PATIENCE, |state| state.is_behind));
+        drop(self.0.changed.wait_timeout_while(self.0.lock(), FLUSH_TIMEOUT, |state| state.is_behind));
     }
 }
 

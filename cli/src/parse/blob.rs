@@ -6,17 +6,17 @@ use super::csv;
 
 /// One `--secret`: `NAME`, or `source=NAME[,target=FILE][,uid=…][,gid=…][,mode=…][,on-change=signal=HUP|none]`.
 pub(crate) fn secret(text: &str) -> Result<FileReference, String> {
-    let (name, reference) = reference(text, "secret")?;
+    let (name, reference) = parse_reference(text, "secret")?;
     Ok(FileReference { secret_name: Some(name), ..reference })
 }
 
 /// One `--config`, which is written as [`secret`] is.
 pub(crate) fn config(text: &str) -> Result<FileReference, String> {
-    let (name, reference) = reference(text, "config")?;
+    let (name, reference) = parse_reference(text, "config")?;
     Ok(FileReference { config_name: Some(name), ..reference })
 }
 
-fn reference(text: &str, what: &str) -> Result<(String, FileReference), String> {
+fn parse_reference(text: &str, what: &str) -> Result<(String, FileReference), String> {
     let zero = || Some("0".to_owned());
     let mut file = FileTarget { name: None, uid: zero(), gid: zero(), mode: Some(0o444) };
     let (mut name, mut on_change) = (String::new(), None);

@@ -4,7 +4,7 @@ use skep_common::human;
 use skep_engine::docker::create::{ThrottleDevice, WeightDevice};
 
 /// Bytes a second, with a unit or without.
-pub(crate) fn bytes(text: &str) -> Result<ThrottleDevice, String> {
+pub(crate) fn bytes_per_second(text: &str) -> Result<ThrottleDevice, String> {
     let (path, value) = split(text)?;
     let rate = human::parse_binary_size(value).ok().and_then(|bytes| u64::try_from(bytes).ok());
     let form =
@@ -14,7 +14,7 @@ pub(crate) fn bytes(text: &str) -> Result<ThrottleDevice, String> {
 }
 
 /// Reads or writes a second.
-pub(crate) fn operations(text: &str) -> Result<ThrottleDevice, String> {
+pub(crate) fn operations_per_second(text: &str) -> Result<ThrottleDevice, String> {
     let (path, value) = split(text)?;
     let form = "<device-path>:<number>. Number must be a positive integer";
     let wrong = |_| format!("invalid rate for device: {text}. The correct format is {form}");
@@ -46,15 +46,18 @@ mod tests {
 
     #[test]
     fn a_device_and_a_value() {
-        assert_eq!(bytes("/dev/sda:1mb").unwrap(), ThrottleDevice { path: "/dev/sda".to_owned(), rate: 1 << 20 });
-        assert_eq!(operations("/dev/sda:7").unwrap().rate, 7);
+        assert_eq!(
+            bytes_per_second("/dev/sda:1mb").unwrap(),
+            ThrottleDevice { path: "/dev/sda".to_owned(), rate: 1 << 20 }
+        );
+        assert_eq!(operations_per_second("/dev/sda:7").unwrap().rate, 7);
         assert_eq!(weight("/dev/sda:500").unwrap().weight, 500);
         for (text, words) in
             [("/dev/sda", "bad format: "), ("sda:1", "bad format for device path"), ("/dev/sda:x", "invalid rate")]
         {
-            assert!(bytes(text).unwrap_err().contains(words), "{text}");
+            assert!(bytes_per_second(text).unwrap_err().contains(words), "{text}");
         }
-        assert!(operations("/dev/sda:1mb").unwrap_err().contains("invalid rate"));
+        assert!(operations_per_second("/dev/sda:1mb").unwrap_err().contains("invalid rate"));
         assert!(weight("/dev/sda:5").unwrap_err().contains("invalid weight"));
     }
 }

@@ -42,7 +42,7 @@ pub(crate) fn secret(
 }
 
 /// One `--ssh`: `ID[=SOCKET]`, by default that of the user's agent.
-pub(crate) fn agent(text: &str, environment: impl Fn(&str) -> Option<String>) -> Result<(String, PathBuf), String> {
+pub(crate) fn ssh_agent(text: &str, environment: impl Fn(&str) -> Option<String>) -> Result<(String, PathBuf), String> {
     let (id, given) = text.split_once('=').unwrap_or((text, ""));
     let mut sockets = [Some(given.to_owned()), environment("SSH_AUTH_SOCK")].into_iter().flatten();
     let socket = sockets.find(|socket| !socket.is_empty());
@@ -59,7 +59,7 @@ pub(crate) fn cache(text: &str) -> Result<Vec<BuildPlace>, String> {
         };
         return Ok(csv::fields(text)?.into_iter().map(place).collect());
     }
-    let place = place(text)?;
+    let place = parse_typed_attributes(text)?;
     match place.kind.as_str() {
         "" => Err(format!("a cache needs a type: {text:?}")),
         "local" => Err("a cache in a directory is not supported: use type=registry or type=inline".to_owned()),
@@ -79,7 +79,7 @@ pub(crate) fn cache_repositories(text: &str) -> Result<Vec<String>, String> {
 
 /// `--provenance` and `--sbom`: the attributes if enabled, otherwise `None`. Giving attributes enables it.
 pub(crate) fn attestation(text: &str) -> Option<String> {
-    match csv::boolean(text) {
+    match csv::parse_go_bool(text) {
         Some(is_wanted) => is_wanted.then(String::new),
         None => Some(text.to_owned()).filter(|text| !text.is_empty()),
     }
@@ -92,7 +92,7 @@ pub(crate) fn output(text: &str) -> Result<(BuildPlace, Option<String>), String>
         let kind = if text == "-" { "tar" } else { "local" };
         return Ok((BuildPlace { kind: kind.to_owned(), ..BuildPlace::default() }, Some(text.to_owned())));
     }
-    let mut place = place(text)?;
+    let mut place = parse_typed_attributes(text)?;
     if place.kind.is_empty() {
         return Err("type is required for output".to_owned());
     }
@@ -107,7 +107,7 @@ pub(crate) fn output(text: &str) -> Result<(BuildPlace, Option<String>), String>
     }
 }
 
-fn place(text: &str) -> Result<BuildPlace, String> {
+fn parse_typed_attributes(text: &str) -> Result<BuildPlace, String> {
     let mut attributes: BTreeMap<String, String> = pairs(text)?.into_iter().collect();
     Ok(BuildPlace { kind: attributes.remove("type").unwrap_or_default(), attributes })
 }
@@ -145,9 +145,9 @@ mod tests {
         for text in ["src=/x", "id", "id=a,x=y", "type=x,id=a"] {
             assert!(secret(text, environment).is_err(), "{text}");
         }
-        assert_eq!(agent("default", environment), Ok(("default".to_owned(), "/SSH_AUTH_SOCK".into())));
-        assert_eq!(agent("a=/s", environment), Ok(("a".to_owned(), "/s".into())));
-        assert!(agent("a", |_| None).is_err());
+        assert_eq!(ssh_agent("default", environment), Ok(("default".to_owned(), "/SSH_AUTH_SOCK".into())));
+        assert_eq!(ssh_agent("a=/s", environment), Ok(("a".to_owned(), "/s".into())));
+        assert!(ssh_agent("a", |_| None).is_err());
     }
 
     #[test]

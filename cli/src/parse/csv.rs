@@ -1,6 +1,6 @@
 //! One line of comma-separated values, as `--mount`, `--publish` and `--network` take them.
 
-pub(crate) use skep_engine::filters::boolean;
+pub(crate) use skep_engine::filters::parse_go_bool;
 
 /// The fields of one line; `"` quotes a field that holds commas, `""` is a quote within it.
 pub(crate) fn fields(line: &str) -> Result<Vec<String>, String> {

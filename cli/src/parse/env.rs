@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_engine::services::edit::overridden;
+use skep_engine::services::edit::dedup_env;
 
 /// One `-e`: `NAME=VALUE`, or `NAME` to pass on the caller's.
 pub(crate) fn variable(text: &str) -> Result<String, String> {
@@ -25,7 +25,7 @@ pub(crate) fn resolved(variables: &[String], environment: impl Fn(&str) -> Optio
 }
 
 /// The process's own environment, for [`resolved`].
-pub(crate) fn of_process(name: &str) -> Option<String> {
+pub(crate) fn process_variable(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
@@ -66,8 +66,8 @@ pub(crate) fn merged(files: &[String], flags: &[String]) -> Result<Vec<String>, 
         all.extend(file(path)?);
     }
     all.extend(flags.iter().cloned());
-    let valued = resolved(&all, of_process);
-    Ok(overridden(all.into_iter().chain(valued)))
+    let valued = resolved(&all, process_variable);
+    Ok(dedup_env(all.into_iter().chain(valued)))
 }
 
 /// One `--label`: `KEY` or `KEY=VALUE`.

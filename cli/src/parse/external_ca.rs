@@ -27,7 +27,7 @@ pub(crate) fn external_ca(text: &str) -> Result<ExternalCa, String> {
 }
 
 /// Also accepts an empty value, which makes the managers sign certificates themselves.
-pub(crate) fn or_none(text: &str) -> Result<Option<ExternalCa>, String> {
+pub(crate) fn optional_external_ca(text: &str) -> Result<Option<ExternalCa>, String> {
     (!text.is_empty()).then(|| external_ca(text)).transpose()
 }
 

@@ -24,7 +24,7 @@ pub(crate) fn filter(text: &str) -> Result<Filter, String> {
 }
 
 /// All filters of one command.
-pub(crate) fn all(given: &[Filter]) -> Filters {
+pub(crate) fn to_filters(given: &[Filter]) -> Filters {
     let mut filters = Filters::default();
     for filter in given {
         filters.add(&filter.key, &filter.value);

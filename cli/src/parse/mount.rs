@@ -2,13 +2,13 @@
 
 use skep_common::human::parse_binary_size;
 use skep_common::mount_point::normalised;
-use skep_engine::containers::mounts::bind_from;
+use skep_engine::containers::mounts::parse_bind_with;
 use skep_engine::mount::{Kind, MountSpec, PROPAGATIONS, check};
 
 use super::csv;
 
 /// One `--mount`.
-pub(crate) fn long(text: &str) -> Result<MountSpec, String> {
+pub(crate) fn parse_mount(text: &str) -> Result<MountSpec, String> {
     let mut mount = MountSpec::default();
     let mut groups = Vec::new();
     for field in csv::fields(text)? {
@@ -24,7 +24,7 @@ pub(crate) fn long(text: &str) -> Result<MountSpec, String> {
                 groups.push(group);
             }
         }
-        set(&mut mount, &key, value, &field)?;
+        set_mount_option(&mut mount, &key, value, &field)?;
     }
     if mount.target.is_empty() {
         return Err("target is required".to_owned());
@@ -39,9 +39,9 @@ pub(crate) fn long(text: &str) -> Result<MountSpec, String> {
     Ok(mount)
 }
 
-fn set(mount: &mut MountSpec, key: &str, value: &str, field: &str) -> Result<(), String> {
+fn set_mount_option(mount: &mut MountSpec, key: &str, value: &str, field: &str) -> Result<(), String> {
     let invalid = || format!("invalid value for {key}: {value}");
-    let flag = || csv::boolean(value).ok_or_else(invalid);
+    let flag = || csv::parse_go_bool(value).ok_or_else(invalid);
     match key {
         "type" => {
             mount.kind = match value.to_ascii_lowercase().as_str() {
@@ -83,8 +83,8 @@ fn set(mount: &mut MountSpec, key: &str, value: &str, field: &str) -> Result<(),
 }
 
 /// One `-v`: `[SOURCE:]TARGET[:OPTIONS]`.
-pub(crate) fn short(text: &str) -> Result<MountSpec, String> {
-    bind_from(text, host_path)
+pub(crate) fn parse_volume(text: &str) -> Result<MountSpec, String> {
+    parse_bind_with(text, host_path)
 }
 
 /// `./x` and `~/x` are host paths, as docker's client reads them.
@@ -124,23 +124,23 @@ mod tests {
 
     #[test]
     fn reads_the_long_form() {
-        let mount = long("type=bind,src=/data,dst=/mnt,readonly,bind-propagation=rslave").unwrap();
+        let mount = parse_mount("type=bind,src=/data,dst=/mnt,readonly,bind-propagation=rslave").unwrap();
         assert_eq!(mount.kind, Kind::Bind);
         assert_eq!((mount.source.as_str(), mount.target.as_str()), ("/data", "/mnt"));
         assert!(mount.read_only);
         assert_eq!(mount.propagation, "rslave");
         let below = |how: &str| {
-            let mount = long(&format!("type=bind,src=/data,dst=/mnt,ro,bind-recursive={how}")).unwrap();
+            let mount = parse_mount(&format!("type=bind,src=/data,dst=/mnt,ro,bind-recursive={how}")).unwrap();
             (mount.not_recursive, mount.writable_below, mount.read_only_below)
         };
         assert_eq!(["enabled", "disabled"].map(below), [(false, false, false), (true, false, false)]);
         assert_eq!(["writable", "readonly"].map(below), [(false, true, false), (false, false, true)]);
-        let mount = long("type=tmpfs,target=/t,tmpfs-size=1m,tmpfs-mode=1770").unwrap();
+        let mount = parse_mount("type=tmpfs,target=/t,tmpfs-size=1m,tmpfs-mode=1770").unwrap();
         assert_eq!((mount.tmpfs_size, mount.tmpfs_mode), (Some(1 << 20), Some(0o1770)));
-        let mount = long("type=image,source=nginx,target=/n,image-subpath=etc/nginx").unwrap();
+        let mount = parse_mount("type=image,source=nginx,target=/n,image-subpath=etc/nginx").unwrap();
         assert_eq!((mount.kind, mount.source.as_str()), (Kind::Image, "nginx"));
         assert_eq!(mount.image_subpath, "etc/nginx");
-        let mount = long("source=vol,target=/v,volume-label=a=b,\"volume-opt=o=x,y\"").unwrap();
+        let mount = parse_mount("source=vol,target=/v,volume-label=a=b,\"volume-opt=o=x,y\"").unwrap();
         assert_eq!(mount.volume_options["o"], "x,y");
     }
 
@@ -167,26 +167,29 @@ mod tests {
                 "'bind-recursive=readonly' requires 'bind-propagation=rprivate'",
             ),
         ] {
-            let error = long(text).unwrap_err();
+            let error = parse_mount(text).unwrap_err();
             assert!(error.contains(words), "{text}: {error}");
         }
     }
 
     #[test]
     fn paths_of_the_short_form_begin_where_the_caller_is() {
-        let mount = short("./a/../data:/data:ro").unwrap();
+        let mount = parse_volume("./a/../data:/data:ro").unwrap();
         let here = std::env::current_dir().unwrap();
         assert_eq!((mount.kind, mount.source), (Kind::Bind, here.join("data").display().to_string()));
-        assert_eq!(short("data:/data").unwrap().kind, Kind::Volume);
-        assert_eq!(short("/a:/").unwrap_err(), bind_from("/a:/", str::to_owned).unwrap_err());
+        assert_eq!(parse_volume("data:/data").unwrap().kind, Kind::Volume);
+        assert_eq!(parse_volume("/a:/").unwrap_err(), parse_bind_with("/a:/", str::to_owned).unwrap_err());
     }
 
     #[test]
     fn paths_of_the_long_form_begin_where_the_caller_is() {
         let here = std::env::current_dir().unwrap();
-        assert_eq!(long("type=bind,src=.,dst=/app").unwrap().source, here.display().to_string());
-        assert_eq!(long("src=./data,dst=/data,type=bind").unwrap().source, here.join("data").display().to_string());
-        assert!(long("src=./data,dst=/data").is_err());
+        assert_eq!(parse_mount("type=bind,src=.,dst=/app").unwrap().source, here.display().to_string());
+        assert_eq!(
+            parse_mount("src=./data,dst=/data,type=bind").unwrap().source,
+            here.join("data").display().to_string()
+        );
+        assert!(parse_mount("src=./data,dst=/data").is_err());
     }
 
     #[test]
@@ -201,8 +204,8 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
         fn never_panics(text in "[a-z:/=,.\"-]{0,24}") {
-            long(&text).ok();
-            short(&text).ok();
+            parse_mount(&text).ok();
+            parse_volume(&text).ok();
             tmpfs(&text).ok();
         }
     }

@@ -101,7 +101,7 @@ fn affinity(text: &str, value: &str, sign: i64) -> Result<Preference, String> {
 }
 
 /// One `--after`: `db=healthy`.
-pub(crate) fn after(text: &str) -> Result<Dependency, String> {
+pub(crate) fn dependency(text: &str) -> Result<Dependency, String> {
     let condition = |word: &&str| ["started", "healthy", "completed"].contains(word);
     match text.split_once('=') {
         Some((service, word)) if !service.is_empty() && condition(&word) => {
@@ -162,9 +162,9 @@ mod tests {
     #[test]
     fn the_order_names_a_service_and_a_condition() {
         let expected = Dependency { service: "db".to_owned(), condition: Some("healthy".to_owned()) };
-        assert_eq!(after("db=healthy"), Ok(expected));
+        assert_eq!(dependency("db=healthy"), Ok(expected));
         for text in ["db", "=started", "db=", "db=there"] {
-            assert!(after(text).is_err(), "{text}");
+            assert!(dependency(text).is_err(), "{text}");
         }
     }
 

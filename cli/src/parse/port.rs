@@ -75,7 +75,7 @@ pub(crate) fn published(spec: &str) -> Result<Vec<PortSpec>, String> {
         "" => None,
         text => Some(range(text).ok_or_else(|| format!("invalid hostPort: {text}"))?),
     };
-    let each = paired(host, Range(first, last))?.into_iter();
+    let each = pair_port_ranges(host, Range(first, last))?.into_iter();
     Ok(each
         .map(|(host, container)| PortSpec {
             host_ip,
@@ -87,7 +87,7 @@ pub(crate) fn published(spec: &str) -> Result<Vec<PortSpec>, String> {
 }
 
 /// Pairs each container port with the host ports that it may use.
-fn paired(host: Option<Range>, Range(first, last): Range) -> Result<Vec<(Option<Range>, u16)>, String> {
+fn pair_port_ranges(host: Option<Range>, Range(first, last): Range) -> Result<Vec<(Option<Range>, u16)>, String> {
     let host = host.filter(|range| *range != Range(0, 0));
     if let Some(host) = host
         && last - first != host.1 - host.0
@@ -177,15 +177,15 @@ pub(crate) fn service(spec: &str) -> Result<Vec<PortConfig>, String> {
                 port.source = Some(value.to_owned());
             }
             "host_ip" => port.host_ip = Some(host_address(value)?.to_string()),
-            "target" => target = Some(numbers("target", value)?),
-            "published" => host = Some(numbers("published", value)?),
+            "target" => target = Some(parse_port_field("target", value)?),
+            "published" => host = Some(parse_port_field("published", value)?),
             _ => return Err(format!("invalid field key {key}")),
         }
     }
     let target = target.filter(|range| range.0 > 0).ok_or("missing mandatory field 'target'")?;
     let mut ports = Vec::new();
-    for (possible, container) in paired(host, target)? {
-        for published in each(possible) {
+    for (possible, container) in pair_port_ranges(host, target)? {
+        for published in host_ports(possible) {
             let published_port = host.is_some().then_some(u32::from(published));
             ports.push(PortConfig { target_port: Some(container.into()), published_port, ..port.clone() });
         }
@@ -193,7 +193,7 @@ pub(crate) fn service(spec: &str) -> Result<Vec<PortConfig>, String> {
     Ok(ports)
 }
 
-fn numbers(which: &str, value: &str) -> Result<Range, String> {
+fn parse_port_field(which: &str, value: &str) -> Result<Range, String> {
     if value.contains('-') && !value.starts_with('-') {
         let ports = range(value).filter(|range| range.0 > 0);
         return ports.ok_or_else(|| format!("invalid {which} port ({value}): a range is LOW-HIGH, within 1-65535"));
@@ -207,13 +207,13 @@ fn numbers(which: &str, value: &str) -> Result<Range, String> {
 }
 
 /// A service publishes every port of a range; 0 is any.
-fn each(host: Option<Range>) -> std::ops::RangeInclusive<u16> {
+fn host_ports(host: Option<Range>) -> std::ops::RangeInclusive<u16> {
     host.map_or(0..=0, |Range(low, high)| low..=high)
 }
 
 fn short_service(spec: &str) -> Result<Vec<PortConfig>, String> {
     let ports = published(spec)?.into_iter().flat_map(|port| {
-        each(port.host.map(|(low, high)| Range(low, high))).map(move |published| PortConfig {
+        host_ports(port.host.map(|(low, high)| Range(low, high))).map(move |published| PortConfig {
             protocol: Some(port.protocol.to_string()),
             target_port: Some(port.container.into()),
             published_port: Some(published.into()),

@@ -10,7 +10,7 @@ use ratatui::style::{Color, Modifier};
 use super::raw;
 
 /// The default size, if the terminal reports none.
-const USUAL: (u16, u16) = (24, 80);
+const DEFAULT_SIZE: (u16, u16) = (24, 80);
 
 /// Buffers the bytes to write. An unchanged frame adds none.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ impl Canvas {
         self.bytes.extend_from_slice(text.as_bytes());
     }
 
-    fn wear(&mut self, colour: Color, modifier: Modifier) {
+    fn set_style(&mut self, colour: Color, modifier: Modifier) {
         let colour = if self.is_coloured { colour } else { Color::Reset };
         if self.worn == (colour, modifier) {
             return;
@@ -41,13 +41,13 @@ impl Canvas {
         let modifiers =
             [(Modifier::BOLD, "1"), (Modifier::DIM, "2"), (Modifier::UNDERLINED, "4"), (Modifier::REVERSED, "7")];
         let worn = modifiers.into_iter().filter(|(one, _)| modifier.contains(*one)).map(|(_, code)| code);
-        let codes: Vec<&str> = std::iter::once("0").chain(worn).chain(code(colour)).collect();
+        let codes: Vec<&str> = std::iter::once("0").chain(worn).chain(colour_code(colour)).collect();
         self.put(&format!("\x1b[{}m", codes.join(";")));
     }
 }
 
 /// The SGR code of one of the sixteen colours; others use the terminal's default.
-fn code(colour: Color) -> Option<&'static str> {
+fn colour_code(colour: Color) -> Option<&'static str> {
     Some(match colour {
         Color::Black => "30",
         Color::Red => "31",
@@ -81,7 +81,7 @@ impl Backend for Canvas {
             if next != Some((x, y)) {
                 self.put(&format!("\x1b[{};{}H", u32::from(y) + 1, u32::from(x) + 1));
             }
-            self.wear(cell.fg, cell.modifier);
+            self.set_style(cell.fg, cell.modifier);
             self.put(cell.symbol());
             next = Some((x.saturating_add(1), y));
         }
@@ -120,7 +120,7 @@ impl Backend for Canvas {
 
     fn clear_region(&mut self, region: ClearType) -> Result<(), Infallible> {
         // Cleared cells take the current style.
-        self.wear(Color::Reset, Modifier::empty());
+        self.set_style(Color::Reset, Modifier::empty());
         self.put(match region {
             ClearType::All => "\x1b[2J",
             ClearType::AfterCursor => "\x1b[J",
@@ -132,7 +132,7 @@ impl Backend for Canvas {
     }
 
     fn size(&self) -> Result<Size, Infallible> {
-        let (rows, columns) = raw::size().unwrap_or(USUAL);
+        let (rows, columns) = raw::size().unwrap_or(DEFAULT_SIZE);
         Ok(Size::new(columns, rows))
     }
 

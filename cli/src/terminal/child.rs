@@ -19,25 +19,25 @@ use super::sink::Sink;
 /// Bytes of one read.
 const READ_SIZE: usize = 4096;
 /// The error context for a failed write of output.
-const WRITE: &str = "cannot write the process's output";
+const WRITE_FAILED: &str = "cannot write the process's output";
 
 /// Waits for a process to exit, forwarding signals and terminal input to it. Returns its exit code.
 ///
 /// # Errors
 /// The terminal fails.
-pub(crate) fn accompany(pid: i32, terminal: Option<OwnedFd>, signals: &Signals) -> Result<i32> {
+pub(crate) fn supervise_child(pid: i32, terminal: Option<OwnedFd>, signals: &Signals) -> Result<i32> {
     let stdin = io::stdin();
     let raw = match &terminal {
         Some(_) => RawTerminal::enter(stdin.as_fd()).context("cannot set up the terminal")?,
         None => None,
     };
     let mut console = terminal.map(|master| Console::new(master, io::stdout().as_fd())).transpose()?;
-    console.iter().for_each(Console::fit);
+    console.iter().for_each(Console::sync_window_size);
     // It may have exited before SIGCHLD was blocked.
-    let mut exit_code = reaped(pid)?;
+    let mut exit_code = reap_children(pid)?;
     loop {
         let happened = wait(signals, console.as_ref(), stdin.as_fd(), exit_code.is_some())?;
-        let is_behind = console.as_ref().is_some_and(Console::is_behind);
+        let is_behind = console.as_ref().is_some_and(Console::has_pending_output);
         if let Some(code) = exit_code.filter(|_| !is_behind && !happened.contains(&Source::Output)) {
             drop(raw);
             return Ok(code);
@@ -46,9 +46,9 @@ pub(crate) fn accompany(pid: i32, terminal: Option<OwnedFd>, signals: &Signals) 
             match (source, &mut console) {
                 (Source::Signals, console) => on_signals(pid, signals, console, &mut exit_code)?,
                 (Source::Keys, Some(console)) => console.read_keys(stdin.as_fd()),
-                (Source::Input, Some(console)) => console.hand_on(),
+                (Source::Input, Some(console)) => console.flush_input(),
                 (Source::Output, Some(console)) => console.print()?,
-                (Source::Screen, Some(console)) => console.screen.flush().context(WRITE)?,
+                (Source::Screen, Some(console)) => console.screen.flush().context(WRITE_FAILED)?,
                 (_, None) => {}
             }
         }
@@ -59,8 +59,8 @@ pub(crate) fn accompany(pid: i32, terminal: Option<OwnedFd>, signals: &Signals) 
 fn on_signals(pid: i32, signals: &Signals, console: &mut Option<Console>, exit_code: &mut Option<i32>) -> Result<()> {
     while let Some(signal) = signals.next() {
         match Signal::try_from(signal) {
-            Ok(Signal::SIGCHLD) => *exit_code = exit_code.or(reaped(pid)?),
-            Ok(Signal::SIGWINCH) if console.is_some() => console.iter().for_each(Console::fit),
+            Ok(Signal::SIGCHLD) => *exit_code = exit_code.or(reap_children(pid)?),
+            Ok(Signal::SIGWINCH) if console.is_some() => console.iter().for_each(Console::sync_window_size),
             _ if exit_code.is_none() => oci::signal(pid, signal).context("cannot forward a signal")?,
             // Only its output is still to be written.
             _ if default_action(signal) == DefaultAction::End => *console = None,
@@ -99,12 +99,12 @@ struct Console {
 impl Console {
     fn new(master: OwnedFd, screen: BorrowedFd<'_>) -> Result<Self> {
         rustix::io::ioctl_fionbio(&master, true).context("cannot set up the process's terminal")?;
-        let screen = Sink::new(screen).context(WRITE)?;
+        let screen = Sink::new(screen).context(WRITE_FAILED)?;
         Ok(Self { master: master.into(), screen, typed: Vec::new(), prints: true, reads: true })
     }
 
     /// Resizes the process's terminal to match ours.
-    fn fit(&self) {
+    fn sync_window_size(&self) {
         if let Some((rows, columns)) = raw::size() {
             let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
             tcsetwinsize(&self.master, size).ok();
@@ -112,20 +112,20 @@ impl Console {
     }
 
     /// Whether output waits for the screen.
-    fn is_behind(&self) -> bool {
-        self.screen.waiting() > 0
+    fn has_pending_output(&self) -> bool {
+        self.screen.pending_bytes() > 0
     }
 
     /// The descriptors to poll. A side is not read until its previous data has been written. Once the process has
     /// `ended`, only its output matters.
-    fn watched<'a>(&'a self, keys: BorrowedFd<'a>, ended: bool) -> Vec<(Source, BorrowedFd<'a>, PollFlags)> {
+    fn poll_targets<'a>(&'a self, keys: BorrowedFd<'a>, ended: bool) -> Vec<(Source, BorrowedFd<'a>, PollFlags)> {
         let mut watched = Vec::new();
         if !ended && !self.typed.is_empty() {
             watched.push((Source::Input, self.master.as_fd(), PollFlags::POLLOUT));
         } else if !ended && self.reads {
             watched.push((Source::Keys, keys, PollFlags::POLLIN));
         }
-        match self.screen.blocked() {
+        match self.screen.blocked_fd() {
             Some(screen) => watched.push((Source::Screen, screen, PollFlags::POLLOUT)),
             None if self.prints => watched.push((Source::Output, self.master.as_fd(), PollFlags::POLLIN)),
             None => {}
@@ -140,7 +140,7 @@ impl Console {
         match rustix::io::read(keys, buffer.as_mut_slice()) {
             Ok(count) if count > 0 => {
                 self.typed.extend_from_slice(&buffer[..count]);
-                self.hand_on();
+                self.flush_input();
             }
             Err(rustix::io::Errno::INTR | rustix::io::Errno::AGAIN) => {}
             // It has ended, or its terminal has hung up.
@@ -149,10 +149,10 @@ impl Console {
     }
 
     /// Writes as much pending input as the process's terminal accepts.
-    fn hand_on(&mut self) {
+    fn flush_input(&mut self) {
         match self.master.write(&self.typed) {
             Ok(count) => _ = self.typed.drain(..count),
-            Err(error) if is_for_now(&error) => {}
+            Err(error) if is_transient(&error) => {}
             // The other end has closed.
             Err(_) => (self.reads, self.typed) = (false, Vec::new()),
         }
@@ -162,8 +162,8 @@ impl Console {
     fn print(&mut self) -> Result<()> {
         let mut buffer = [0; READ_SIZE];
         match self.master.read(&mut buffer) {
-            Ok(count) if count > 0 => self.screen.write(&buffer[..count]).context(WRITE)?,
-            Err(error) if is_for_now(&error) => {}
+            Ok(count) if count > 0 => self.screen.write(&buffer[..count]).context(WRITE_FAILED)?,
+            Err(error) if is_transient(&error) => {}
             // A pseudo-terminal returns EIO once its last user has closed it.
             _ => self.prints = false,
         }
@@ -171,16 +171,16 @@ impl Console {
     }
 }
 
-fn is_for_now(error: &io::Error) -> bool {
+fn is_transient(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
 }
 
 /// Polls for events. Once the process has `ended`, it blocks only while output is waiting for the screen.
 fn wait(signals: &Signals, console: Option<&Console>, keys: BorrowedFd<'_>, ended: bool) -> Result<Vec<Source>> {
     let mut watched = vec![(Source::Signals, signals.as_fd(), PollFlags::POLLIN)];
-    watched.extend(console.into_iter().flat_map(|console| console.watched(keys, ended)));
+    watched.extend(console.into_iter().flat_map(|console| console.poll_targets(keys, ended)));
     let mut fds: Vec<PollFd<'_>> = watched.iter().map(|(_, fd, flags)| PollFd::new(*fd, *flags)).collect();
-    let waits = !ended || console.is_some_and(Console::is_behind);
+    let waits = !ended || console.is_some_and(Console::has_pending_output);
     match poll(&mut fds, if waits { PollTimeout::NONE } else { PollTimeout::ZERO }) {
         Ok(_) | Err(Errno::EINTR) => {}
         Err(errno) => return Err(errno).context("poll failed"),
@@ -190,7 +190,7 @@ fn wait(signals: &Signals, console: Option<&Console>, keys: BorrowedFd<'_>, ende
 }
 
 /// The process's exit code, if it has exited. Also reaps orphans that were reparented to this process.
-fn reaped(pid: i32) -> Result<Option<i32>> {
+fn reap_children(pid: i32) -> Result<Option<i32>> {
     let mut exit_code = None;
     while let Some((child, code)) = oci::reap(None).context("cannot wait for the process")? {
         if child == pid {
@@ -228,19 +228,19 @@ mod tests {
         let screen = tempfile::tempfile().unwrap();
         let mut console = Console::new(master, screen.as_fd()).unwrap();
         let sources = |console: &Console| {
-            let watched = console.watched(screen.as_fd(), false);
+            let watched = console.poll_targets(screen.as_fd(), false);
             watched.into_iter().map(|(source, ..)| source).collect::<Vec<_>>()
         };
         let sent: Vec<u8> = (0..1_u32 << 20).map(|number| number as u8).collect();
         console.typed.clone_from(&sent);
-        console.hand_on();
+        console.flush_input();
         // What the program prints is read meanwhile, or neither would go on.
         assert_eq!(sources(&console), [Source::Input, Source::Output]);
         let (mut taken, mut buffer) = (Vec::new(), [0; READ_SIZE]);
         while taken.len() < sent.len() {
             let count = program.read(&mut buffer).unwrap();
             taken.extend_from_slice(&buffer[..count]);
-            console.hand_on();
+            console.flush_input();
         }
         assert!(taken == sent);
         assert_eq!(sources(&console), [Source::Keys, Source::Output]);

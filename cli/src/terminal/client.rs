@@ -22,7 +22,7 @@ const READ_SIZE: usize = 16 << 10;
 /// Backpressure limit: with this many bytes queued for one side, the other is not read.
 const WAITING_MAX: usize = 64 << 10;
 /// The error context for a failed write of output.
-const WRITE: &str = "write the container's output failed";
+const WRITE_FAILED: &str = "write the container's output failed";
 
 /// Options for relaying a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub(crate) enum End {
 ///
 /// # Errors
 /// The terminal, an output of this process, or the session failed.
-pub(crate) fn attend(session: Session, signals: Signals, options: &Options) -> Result<End> {
+pub(crate) fn relay_session(session: Session, signals: Signals, options: &Options) -> Result<End> {
     let with_keys = session.has_terminal() && session.takes_input();
     let raw = match with_keys {
         true => RawTerminal::enter(io::stdin().as_fd()).context("cannot set up the terminal")?,
@@ -82,11 +82,14 @@ pub(crate) fn attend(session: Session, signals: Signals, options: &Options) -> R
         reads_input,
         decoder: OutputDecoder::default(),
         waiting: Vec::new(),
-        sinks: [Sink::new(io::stdout().as_fd()).context(WRITE)?, Sink::new(io::stderr().as_fd()).context(WRITE)?],
+        sinks: [
+            Sink::new(io::stdout().as_fd()).context(WRITE_FAILED)?,
+            Sink::new(io::stderr().as_fd()).context(WRITE_FAILED)?,
+        ],
         exit_code: None,
     };
-    client.window();
-    client.turn()
+    client.queue_window_size();
+    client.run_loop()
 }
 
 struct Client {
@@ -116,7 +119,7 @@ enum Source {
 }
 
 impl Client {
-    fn turn(&mut self) -> Result<End> {
+    fn run_loop(&mut self) -> Result<End> {
         let mut buffer = vec![0; READ_SIZE];
         loop {
             for (source, events) in self.wait()? {
@@ -126,7 +129,7 @@ impl Client {
                     Source::Socket => self.on_socket(events, &mut buffer)?,
                     Source::Sink(index) => {
                         let flushed = self.sinks[index].flush();
-                        self.written(flushed)?;
+                        self.check_write(flushed)?;
                         None
                     }
                 };
@@ -137,7 +140,7 @@ impl Client {
             }
             self.send();
             if let Some(exit_code) = self.exit_code
-                && self.sinks.iter().all(|sink| sink.waiting() == 0)
+                && self.sinks.iter().all(|sink| sink.pending_bytes() == 0)
             {
                 return Ok(End::Exited(exit_code));
             }
@@ -153,14 +156,14 @@ impl Client {
             if self.reads_input && self.waiting.len() < WAITING_MAX {
                 watched.push((Source::Keys, stdin.as_fd(), PollFlags::POLLIN));
             }
-            flags.set(PollFlags::POLLIN, self.sinks.iter().all(|sink| sink.waiting() < WAITING_MAX));
+            flags.set(PollFlags::POLLIN, self.sinks.iter().all(|sink| sink.pending_bytes() < WAITING_MAX));
             flags.set(PollFlags::POLLOUT, !self.waiting.is_empty());
         }
         if !flags.is_empty() {
             watched.push((Source::Socket, self.socket.as_fd(), flags));
         }
         for (index, sink) in self.sinks.iter().enumerate() {
-            watched.extend(sink.blocked().map(|fd| (Source::Sink(index), fd, PollFlags::POLLOUT)));
+            watched.extend(sink.blocked_fd().map(|fd| (Source::Sink(index), fd, PollFlags::POLLOUT)));
         }
         let mut fds: Vec<PollFd<'_>> = watched.iter().map(|(_, fd, flags)| PollFd::new(*fd, *flags)).collect();
         match poll(&mut fds, PollTimeout::NONE) {
@@ -175,10 +178,10 @@ impl Client {
     fn on_signals(&mut self) -> Option<End> {
         while let Some(signal) = self.signals.next() {
             if signal == Signal::SIGCONT as i32 {
-                self.go_on();
+                self.on_resume();
             }
             if signal == Signal::SIGWINCH as i32 && self.has_terminal {
-                self.window();
+                self.queue_window_size();
             } else if let Some(exit_code) = self.exit_code {
                 // Only its output is still to be written.
                 if signals::default_action(signal) == DefaultAction::End {
@@ -206,13 +209,13 @@ impl Client {
     }
 
     /// Handles SIGCONT: the shell has used the terminal while this process was stopped.
-    fn go_on(&mut self) {
+    fn on_resume(&mut self) {
         if let Some(raw) = &self.raw
             && let Err(error) = raw.make_raw()
         {
             tracing::debug!(%error, "cannot put the terminal back into raw mode");
         }
-        self.window();
+        self.queue_window_size();
     }
 
     fn on_keys(&mut self, buffer: &mut [u8]) -> Option<End> {
@@ -262,11 +265,11 @@ impl Client {
             match output {
                 Output::Stdout(bytes) => {
                     let written = self.sinks[0].write(&bytes);
-                    self.written(written)?;
+                    self.check_write(written)?;
                 }
                 Output::Stderr(bytes) => {
                     let written = self.sinks[1].write(&bytes);
-                    self.written(written)?;
+                    self.check_write(written)?;
                 }
                 Output::Ended(exit_code) => self.exit_code = Some(exit_code),
             }
@@ -275,15 +278,15 @@ impl Client {
     }
 
     /// A closed output ends the client. The session is notified, so that the process ends as it would on a broken pipe.
-    fn written(&mut self, outcome: io::Result<()>) -> Result<()> {
+    fn check_write(&mut self, outcome: io::Result<()>) -> Result<()> {
         if outcome.is_err() {
             Input::EndOfOutput.encode(&mut self.waiting);
             self.send();
         }
-        outcome.context(WRITE)
+        outcome.context(WRITE_FAILED)
     }
 
-    fn window(&mut self) {
+    fn queue_window_size(&mut self) {
         if let Some((rows, columns)) = raw::size().filter(|_| self.has_terminal) {
             Input::Window { rows, columns }.encode(&mut self.waiting);
         }

@@ -30,16 +30,16 @@ pub(crate) enum Key {
 
 /// An incremental decoder; input may be split anywhere.
 #[derive(Debug, Default)]
-pub(super) struct Keys {
+pub(super) struct KeyDecoder {
     waiting: Vec<u8>,
 }
 
-impl Keys {
+impl KeyDecoder {
     /// Adds bytes, and returns the keys that are now complete.
-    pub(super) fn take(&mut self, bytes: &[u8]) -> Vec<Key> {
+    pub(super) fn feed(&mut self, bytes: &[u8]) -> Vec<Key> {
         self.waiting.extend_from_slice(bytes);
         let mut keys = Vec::new();
-        while let Some((key, length)) = first(&self.waiting) {
+        while let Some((key, length)) = decode_key(&self.waiting) {
             keys.extend(key);
             self.waiting.drain(..length);
         }
@@ -47,43 +47,43 @@ impl Keys {
     }
 
     /// Whether an incomplete sequence is pending, which may be a lone Escape.
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn has_pending(&self) -> bool {
         !self.waiting.is_empty()
     }
 
     /// Ends a pending sequence after no more input has arrived.
-    pub(super) fn close(&mut self) -> Option<Key> {
+    pub(super) fn flush_pending(&mut self) -> Option<Key> {
         let begun = std::mem::take(&mut self.waiting);
         (begun.as_slice() == [ESCAPE]).then_some(Key::Escape)
     }
 }
 
 /// The first key, if recognized, and its length in bytes; `None` if it is incomplete.
-fn first(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
+fn decode_key(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
     let (first, rest) = bytes.split_first()?;
     let key = match *first {
-        ESCAPE => return sequence(rest).map(|(key, length)| (key, length + 1)),
+        ESCAPE => return decode_escape_sequence(rest).map(|(key, length)| (key, length + 1)),
         b'\r' | b'\n' => Some(Key::Enter),
         b'\t' => Some(Key::Tab),
         0x08 | 0x7f => Some(Key::Backspace),
         letter @ 1..=26 => Some(Key::Ctrl(char::from(letter + b'a' - 1))),
         0..=31 => None,
-        _ => return character(bytes),
+        _ => return decode_utf8(bytes),
     };
     Some((key, 1))
 }
 
 /// What follows an escape.
-fn sequence(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
+fn decode_escape_sequence(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
     match bytes.split_first()? {
         (b'[', rest) => {
             let Some(last) = rest.iter().position(|byte| (0x40..=0x7e).contains(byte)) else {
                 return (rest.len() > SEQUENCE_MAX).then_some((None, bytes.len()));
             };
             let (numbers, end) = rest.split_at(last);
-            Some((named(numbers.split(|byte| *byte == b';').next()?, *end.first()?), last + 2))
+            Some((special_key(numbers.split(|byte| *byte == b';').next()?, *end.first()?), last + 2))
         }
-        (b'O', rest) => Some((named(&[], *rest.first()?), 2)),
+        (b'O', rest) => Some((special_key(&[], *rest.first()?), 2)),
         // The terminal's reply to a program that has exited. That program chose its contents, so they must not count as
         // keys.
         (b']' | b'P', rest) => {
@@ -96,7 +96,7 @@ fn sequence(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
     }
 }
 
-fn named(number: &[u8], last: u8) -> Option<Key> {
+fn special_key(number: &[u8], last: u8) -> Option<Key> {
     Some(match (last, number) {
         (b'A', _) => Key::Up,
         (b'B', _) => Key::Down,
@@ -111,7 +111,7 @@ fn named(number: &[u8], last: u8) -> Option<Key> {
     })
 }
 
-fn character(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
+fn decode_utf8(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
     let length = match *bytes.first()? {
         0..=0x7f => 1,
         0xc2..=0xdf => 2,
@@ -144,31 +144,31 @@ mod tests {
             Key::BackTab,
             Key::Char('日'),
         ];
-        assert_eq!(Keys::default().take(typed.as_bytes()), expected);
-        let mut keys = Keys::default();
-        let one_by_one: Vec<Key> = typed.bytes().flat_map(|byte| keys.take(&[byte])).collect();
+        assert_eq!(KeyDecoder::default().feed(typed.as_bytes()), expected);
+        let mut keys = KeyDecoder::default();
+        let one_by_one: Vec<Key> = typed.bytes().flat_map(|byte| keys.feed(&[byte])).collect();
         assert_eq!(one_by_one, expected);
-        assert!(!keys.is_open());
+        assert!(!keys.has_pending());
     }
 
     #[test]
     fn an_escape_is_a_key_when_nothing_follows() {
-        let mut keys = Keys::default();
-        assert!(keys.take(b"\x1b").is_empty() && keys.is_open());
-        assert_eq!((keys.close(), keys.is_open()), (Some(Key::Escape), false));
-        assert_eq!(keys.take(b"\x1b\x1b[B"), [Key::Escape, Key::Down]);
-        assert_eq!(keys.take(b"\x1bq"), [Key::Escape, Key::Char('q')]);
+        let mut keys = KeyDecoder::default();
+        assert!(keys.feed(b"\x1b").is_empty() && keys.has_pending());
+        assert_eq!((keys.flush_pending(), keys.has_pending()), (Some(Key::Escape), false));
+        assert_eq!(keys.feed(b"\x1b\x1b[B"), [Key::Escape, Key::Down]);
+        assert_eq!(keys.feed(b"\x1bq"), [Key::Escape, Key::Char('q')]);
         let endless = [b"\x1b[".as_slice(), &[b'1'; SEQUENCE_MAX + 1]].concat();
-        assert!(keys.take(&endless).is_empty() && !keys.is_open());
-        assert_eq!(keys.take(b"\xff\xc3x"), [Key::Char('x')]);
+        assert!(keys.feed(&endless).is_empty() && !keys.has_pending());
+        assert_eq!(keys.feed(b"\xff\xc3x"), [Key::Char('x')]);
     }
 
     #[test]
     fn what_the_terminal_answers_is_not_typed() {
         let answers = b"\x1b]11;rgb:ff/ff/ff\x1b\\\x1b]lxy\x07\x1bP1$rxy\x1b\\q";
-        assert_eq!(Keys::default().take(answers), [Key::Char('q')]);
-        let mut keys = Keys::default();
-        let one_by_one: Vec<Key> = answers.iter().flat_map(|byte| keys.take(&[*byte])).collect();
+        assert_eq!(KeyDecoder::default().feed(answers), [Key::Char('q')]);
+        let mut keys = KeyDecoder::default();
+        let one_by_one: Vec<Key> = answers.iter().flat_map(|byte| keys.feed(&[*byte])).collect();
         assert_eq!(one_by_one, [Key::Char('q')]);
     }
 }

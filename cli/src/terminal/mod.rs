@@ -19,10 +19,10 @@ mod screen;
 mod signals;
 mod sink;
 
-pub(crate) use child::accompany;
-pub(crate) use client::{End, Forward, Options, attend};
+pub(crate) use child::supervise_child;
+pub(crate) use client::{End, Forward, Options, relay_session};
 pub(crate) use keys::Key;
 pub(crate) use question::ask;
 pub(crate) use raw::size;
-pub(crate) use screen::{Press, Screen};
+pub(crate) use screen::{InputEvent, Screen};
 pub(crate) use signals::Signals;

@@ -44,9 +44,9 @@ impl Drop for RawTerminal {
 
 /// Rows and columns of the terminal on standard output, or else on standard input; `None` when neither is one.
 pub(crate) fn size() -> Option<(u16, u16)> {
-    of(io::stdout()).or_else(|| of(io::stdin()))
+    window_size(io::stdout()).or_else(|| window_size(io::stdin()))
 }
 
-fn of(fd: impl AsFd) -> Option<(u16, u16)> {
+fn window_size(fd: impl AsFd) -> Option<(u16, u16)> {
     tcgetwinsize(fd).ok().map(|size| (size.ws_row, size.ws_col)).filter(|(rows, columns)| *rows > 0 && *columns > 0)
 }

@@ -17,7 +17,7 @@ use nix::unistd::Pid;
 use ratatui::{Frame, Terminal};
 
 use super::canvas::Canvas;
-use super::keys::{Key, Keys};
+use super::keys::{Key, KeyDecoder};
 use super::raw::RawTerminal;
 use super::signals::{DefaultAction, Signals, default_action};
 use super::sink::Sink;
@@ -30,15 +30,15 @@ const LEAVE: &[u8] = b"\x1b[0m\x1b[?25h\x1b[?1049l";
 /// Milliseconds after which a lone escape byte counts as the Escape key.
 const ESCAPE_MS: u8 = 50;
 /// On leaving, milliseconds to wait for the terminal to accept more of the remaining output.
-const FAREWELL_MS: u16 = 500;
+const DRAIN_TIMEOUT_MS: u16 = 500;
 /// Bytes of one read.
 const READ_SIZE: usize = 1024;
 /// Maximum bytes kept of a child's stderr.
-const SAID_MAX: u64 = 4096;
+const STDERR_BYTES_MAX: u64 = 4096;
 
 /// What comes from the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Press {
+pub(crate) enum InputEvent {
     /// A key.
     Key(Key),
     /// The window was resized or needs a redraw.
@@ -52,14 +52,14 @@ pub(crate) struct Screen {
     canvas: Terminal<Canvas>,
     is_coloured: bool,
     sink: Sink,
-    keys: Keys,
+    keys: KeyDecoder,
     signals: Arc<Signals>,
     raw: Arc<RawTerminal>,
 }
 
 /// The outcome of a child process that was given the terminal.
 #[derive(Debug)]
-pub(crate) struct Lent {
+pub(crate) struct ChildOutcome {
     pub status: ExitStatus,
     /// What it wrote to stderr.
     pub said: String,
@@ -73,8 +73,9 @@ impl Screen {
     pub(crate) fn open(signals: Arc<Signals>, is_coloured: bool) -> io::Result<Self> {
         let sink = Sink::new(io::stdout().as_fd())?;
         let raw = Arc::new(RawTerminal::enter(io::stdin().as_fd())?.ok_or(io::ErrorKind::NotConnected)?);
-        give_back_on_panic(Arc::clone(&raw));
-        let mut screen = Self { canvas: blank(is_coloured), is_coloured, sink, keys: Keys::default(), signals, raw };
+        restore_on_panic(Arc::clone(&raw));
+        let mut screen =
+            Self { canvas: blank(is_coloured), is_coloured, sink, keys: KeyDecoder::default(), signals, raw };
         screen.enter()?;
         Ok(screen)
     }
@@ -88,9 +89,9 @@ impl Screen {
     /// Restores the terminal; output that it does not accept in time is dropped.
     fn leave(&mut self) {
         self.sink.write(LEAVE).ok();
-        while let Some(fd) = self.sink.blocked() {
+        while let Some(fd) = self.sink.blocked_fd() {
             let mut waited = [PollFd::new(fd, PollFlags::POLLOUT)];
-            if !matches!(poll(&mut waited, PollTimeout::from(FAREWELL_MS)), Ok(1..)) {
+            if !matches!(poll(&mut waited, PollTimeout::from(DRAIN_TIMEOUT_MS)), Ok(1..)) {
                 break;
             }
             self.sink.flush().ok();
@@ -99,8 +100,8 @@ impl Screen {
     }
 
     /// Whether the last frame is fully written; otherwise a new one would only queue.
-    pub(crate) fn is_free(&self) -> bool {
-        self.sink.waiting() == 0
+    pub(crate) fn is_ready_to_draw(&self) -> bool {
+        self.sink.pending_bytes() == 0
     }
 
     /// Draws a frame over the last one.
@@ -117,14 +118,14 @@ impl Screen {
     ///
     /// # Errors
     /// The terminal fails.
-    pub(crate) fn wait(&mut self, bell: BorrowedFd<'_>) -> io::Result<Vec<Press>> {
+    pub(crate) fn wait(&mut self, bell: BorrowedFd<'_>) -> io::Result<Vec<InputEvent>> {
         let stdin = io::stdin();
         let mut waited = vec![
             PollFd::new(stdin.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.signals.as_fd(), PollFlags::POLLIN),
             PollFd::new(bell, PollFlags::POLLIN),
         ];
-        waited.extend(self.sink.blocked().map(|fd| PollFd::new(fd, PollFlags::POLLOUT)));
+        waited.extend(self.sink.blocked_fd().map(|fd| PollFd::new(fd, PollFlags::POLLOUT)));
         match poll(&mut waited, PollTimeout::NONE) {
             // Stopped meanwhile: there is a signal that says so.
             Ok(_) | Err(Errno::EINTR) => {}
@@ -139,7 +140,7 @@ impl Screen {
         Ok(presses)
     }
 
-    fn on_signals(&mut self) -> io::Result<Vec<Press>> {
+    fn on_signals(&mut self) -> io::Result<Vec<InputEvent>> {
         let mut presses = Vec::new();
         while let Some(signal) = self.signals.next() {
             match (Signal::try_from(signal), default_action(signal)) {
@@ -147,20 +148,20 @@ impl Screen {
                 (Ok(Signal::SIGCONT), _) => {
                     // The shell has used the terminal meanwhile.
                     self.enter()?;
-                    presses.push(Press::Window);
+                    presses.push(InputEvent::Window);
                 }
-                (_, DefaultAction::Nothing) => presses.push(Press::Window),
+                (_, DefaultAction::Nothing) => presses.push(InputEvent::Window),
                 (_, DefaultAction::Stop) => {
                     self.stop()?;
-                    presses.push(Press::Window);
+                    presses.push(InputEvent::Window);
                 }
-                (_, DefaultAction::End) => presses.push(Press::End(signal)),
+                (_, DefaultAction::End) => presses.push(InputEvent::End(signal)),
             }
         }
         Ok(presses)
     }
 
-    fn on_keys(&mut self) -> io::Result<Vec<Press>> {
+    fn on_keys(&mut self) -> io::Result<Vec<InputEvent>> {
         let stdin = io::stdin();
         let mut buffer = [0; READ_SIZE];
         // Without the buffer that `Stdin` has, which would keep what is typed for another program.
@@ -171,24 +172,24 @@ impl Screen {
             Err(_) => 0,
         };
         if count == 0 {
-            return Ok(vec![Press::End(Signal::SIGHUP as i32)]);
+            return Ok(vec![InputEvent::End(Signal::SIGHUP as i32)]);
         }
-        let mut keys = self.keys.take(buffer.get(..count).unwrap_or_default());
+        let mut keys = self.keys.feed(buffer.get(..count).unwrap_or_default());
         // The rest of an escape sequence follows immediately. Poll only stdin here, or a steady stream of updates would
         // delay the key.
-        if self.keys.is_open() {
+        if self.keys.has_pending() {
             let mut waited = [PollFd::new(stdin.as_fd(), PollFlags::POLLIN)];
             if !matches!(poll(&mut waited, PollTimeout::from(ESCAPE_MS)), Ok(1..)) {
-                keys.extend(self.keys.close());
+                keys.extend(self.keys.flush_pending());
             }
         }
         let mut presses = Vec::new();
         for key in keys {
             if key == Key::Ctrl('z') {
                 self.stop()?;
-                presses.push(Press::Window);
+                presses.push(InputEvent::Window);
             } else {
-                presses.push(Press::Key(key));
+                presses.push(InputEvent::Key(key));
             }
         }
         Ok(presses)
@@ -205,26 +206,26 @@ impl Screen {
     ///
     /// # Errors
     /// It cannot be started.
-    pub(crate) fn lend(&mut self, command: &mut Command) -> io::Result<Lent> {
+    pub(crate) fn run_child(&mut self, command: &mut Command) -> io::Result<ChildOutcome> {
         self.leave();
-        let lent = self.lent(command);
+        let lent = self.spawn_and_wait(command);
         self.enter()?;
         lent
     }
 
-    fn lent(&self, command: &mut Command) -> io::Result<Lent> {
+    fn spawn_and_wait(&self, command: &mut Command) -> io::Result<ChildOutcome> {
         // A memfd, because a pipe could be held open by processes that outlive the child.
         let mut said = File::from(memfd_create(c"said", MFdFlags::MFD_CLOEXEC)?);
         command.stderr(said.try_clone()?);
-        let status = self.accompany(self.signals.lifted(|| command.spawn())??)?;
+        let status = self.wait_for_child(self.signals.with_unblocked(|| command.spawn())??)?;
         said.rewind()?;
         let mut bytes = Vec::new();
-        said.take(SAID_MAX).read_to_end(&mut bytes)?;
-        Ok(Lent { status, said: String::from_utf8_lossy(&bytes).into_owned() })
+        said.take(STDERR_BYTES_MAX).read_to_end(&mut bytes)?;
+        Ok(ChildOutcome { status, said: String::from_utf8_lossy(&bytes).into_owned() })
     }
 
     /// Waits for the child to exit. It gets keyboard signals directly, and must exit before this process does.
-    fn accompany(&self, mut child: Child) -> io::Result<ExitStatus> {
+    fn wait_for_child(&self, mut child: Child) -> io::Result<ExitStatus> {
         let program = Pid::from_raw(i32::try_from(child.id()).unwrap_or(i32::MAX));
         let mut ends = None;
         loop {
@@ -260,7 +261,7 @@ fn blank(is_coloured: bool) -> Terminal<Canvas> {
 }
 
 /// A panic aborts without running destructors, and its message would be lost with the alternate screen.
-fn give_back_on_panic(raw: Arc<RawTerminal>) {
+fn restore_on_panic(raw: Arc<RawTerminal>) {
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         io::stdout().write_all(LEAVE).and_then(|()| io::stdout().flush()).ok();

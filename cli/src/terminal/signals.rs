@@ -13,9 +13,9 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::unistd::Pid;
 
 /// How often signals are polled while no event loop is running.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Signals are blocked and queued for reading, from [`Signals::hold`] until this is dropped.
+/// Signals are blocked and queued for reading, from [`Signals::block`] until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Signals {
     waiting: SignalFd,
@@ -36,16 +36,16 @@ impl Signals {
     ///
     /// # Errors
     /// The kernel has no descriptor left.
-    pub(crate) fn hold() -> io::Result<Self> {
-        Self::hold_all_but(&[Signal::SIGCHLD])
+    pub(crate) fn block() -> io::Result<Self> {
+        Self::block_all_except(&[Signal::SIGCHLD])
     }
 
-    /// Like [`Signals::hold`], including SIGCHLD.
-    pub(crate) fn hold_with_children() -> io::Result<Self> {
-        Self::hold_all_but(&[])
+    /// Like [`Signals::block`], including SIGCHLD.
+    pub(crate) fn block_with_sigchld() -> io::Result<Self> {
+        Self::block_all_except(&[])
     }
 
-    fn hold_all_but(left_out: &[Signal]) -> io::Result<Self> {
+    fn block_all_except(left_out: &[Signal]) -> io::Result<Self> {
         use Signal::{SIGPIPE, SIGTTIN, SIGTTOU, SIGURG};
         // The real-time signals have no names to be added by.
         let mut mask = SigSet::all();
@@ -59,19 +59,19 @@ impl Signals {
 
     /// Waits for a signal whose default action is to terminate. For work done before there is a process to forward it
     /// to.
-    pub(crate) async fn ending(&self) -> i32 {
+    pub(crate) async fn wait_for_termination(&self) -> i32 {
         loop {
             match self.next() {
                 Some(signal) if default_action(signal) == DefaultAction::End => return signal,
                 Some(_) => {}
                 // Polled, because tokio's way to wait for a descriptor is not a safe one.
-                None => tokio::time::sleep(LOOK).await,
+                None => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
 
     /// Runs `work` with the original signal mask, because a spawned child inherits the mask.
-    pub(super) fn lifted<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
+    pub(super) fn with_unblocked<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
         let held = self.before.thread_swap_mask(nix::sys::signal::SigmaskHow::SIG_SETMASK)?;
         let done = work();
         held.thread_set_mask()?;
@@ -81,7 +81,7 @@ impl Signals {
     /// Stops the whole process group, as Ctrl-Z does on a terminal that is not raw. If no shell could resume it, the
     /// kernel ignores this.
     pub(super) fn stop_job(&self) -> io::Result<()> {
-        Ok(self.lifted(|| kill(Pid::from_raw(0), Signal::SIGTSTP))??)
+        Ok(self.with_unblocked(|| kill(Pid::from_raw(0), Signal::SIGTSTP))??)
     }
 
     /// The number of the next pending signal.

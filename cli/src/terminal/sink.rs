@@ -12,7 +12,7 @@ use rustix::termios::isatty;
 /// One output and its pending bytes.
 #[derive(Debug)]
 pub(super) struct Sink {
-    way: Way,
+    way: WriteMode,
     terminal: bool,
     waiting: Vec<u8>,
     /// A write has failed or the terminal has hung up: further output is discarded.
@@ -22,7 +22,7 @@ pub(super) struct Sink {
 /// How to write without blocking. The original descriptor's flags are not changed, because the shell and others share
 /// it.
 #[derive(Debug)]
-enum Way {
+enum WriteMode {
     /// Through a reopened, non-blocking descriptor.
     Reopened(File),
     /// With `MSG_DONTWAIT` on each call.
@@ -36,30 +36,30 @@ impl Sink {
         let terminal = isatty(fd);
         let kind = FileType::from_raw_mode(fstat(fd)?.st_mode);
         let way = match kind {
-            FileType::Socket => Way::Socket(fd.try_clone_to_owned()?),
+            FileType::Socket => WriteMode::Socket(fd.try_clone_to_owned()?),
             _ if terminal || kind == FileType::Fifo => {
                 let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
                 match open(format!("/proc/self/fd/{}", fd.as_raw_fd()), flags, Mode::empty()) {
-                    Ok(own) => Way::Reopened(own.into()),
+                    Ok(own) => WriteMode::Reopened(own.into()),
                     // The reader is gone, which the first write will report.
-                    Err(_) => Way::Plain(fd.try_clone_to_owned()?.into()),
+                    Err(_) => WriteMode::Plain(fd.try_clone_to_owned()?.into()),
                 }
             }
-            _ => Way::Plain(fd.try_clone_to_owned()?.into()),
+            _ => WriteMode::Plain(fd.try_clone_to_owned()?.into()),
         };
         Ok(Self { way, terminal, waiting: Vec::new(), lost: false })
     }
 
     /// The number of pending bytes.
-    pub(super) fn waiting(&self) -> usize {
+    pub(super) fn pending_bytes(&self) -> usize {
         self.waiting.len()
     }
 
     /// The descriptor to wait for, if anything waits.
-    pub(super) fn blocked(&self) -> Option<BorrowedFd<'_>> {
+    pub(super) fn blocked_fd(&self) -> Option<BorrowedFd<'_>> {
         (!self.waiting.is_empty()).then_some(match &self.way {
-            Way::Reopened(file) | Way::Plain(file) => file.as_fd(),
-            Way::Socket(socket) => socket.as_fd(),
+            WriteMode::Reopened(file) | WriteMode::Plain(file) => file.as_fd(),
+            WriteMode::Socket(socket) => socket.as_fd(),
         })
     }
 
@@ -86,8 +86,8 @@ impl Sink {
         while written < self.waiting.len() {
             let rest = &self.waiting[written..];
             let wrote = match &mut self.way {
-                Way::Reopened(file) | Way::Plain(file) => file.write(rest),
-                Way::Socket(socket) => {
+                WriteMode::Reopened(file) | WriteMode::Plain(file) => file.write(rest),
+                WriteMode::Socket(socket) => {
                     send(socket, rest, SendFlags::DONTWAIT | SendFlags::NOSIGNAL).map_err(io::Error::from)
                 }
             };
@@ -122,7 +122,7 @@ mod tests {
         for part in sent.chunks(10_000) {
             sink.write(part).unwrap();
         }
-        assert!(sink.waiting() > 0 && sink.blocked().is_some());
+        assert!(sink.pending_bytes() > 0 && sink.blocked_fd().is_some());
         let mut read = Vec::new();
         let mut buffer = vec![0; 1 << 16];
         while read.len() < sent.len() {
@@ -130,7 +130,7 @@ mod tests {
             let count = far.read(&mut buffer).unwrap();
             read.extend_from_slice(&buffer[..count]);
         }
-        assert!(read == sent && sink.blocked().is_none());
+        assert!(read == sent && sink.blocked_fd().is_none());
     }
 
     #[test]

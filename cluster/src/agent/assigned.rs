@@ -33,7 +33,7 @@ pub(crate) struct Assigned {
 
 impl Assigned {
     /// The set as remembered on disk.
-    pub(crate) fn remembered(tasks: Vec<Task>, tables: NetworkTables) -> Self {
+    pub(crate) fn from_stored(tasks: Vec<Task>, tables: NetworkTables) -> Self {
         let tasks = tasks.into_iter().map(|task| Assignment::Task(Arc::new(task)));
         let all = tasks.chain(tables.networks.into_iter().map(|network| Assignment::Network(Arc::new(network))));
         let set = all.map(|assignment| (assignment.key(), assignment)).collect();

@@ -26,9 +26,9 @@ use crate::model::{NetworkTables, Task};
 use crate::timing::Timing;
 
 /// Writes that keep failing for this many milliseconds (before scaling) are reported to the leader.
-const REFUSED_MS: u64 = 10_000;
+const WRITE_FAILURE_MS: u64 = 10_000;
 /// So is a write that hangs for this many. It is longer because a disk is also slow while an image is unpacked.
-const HANGS_MS: u64 = 60_000;
+const WRITE_HANG_MS: u64 = 60_000;
 /// Roughly the space needed to create a container.
 const PROBE_BYTES: usize = 64 << 10;
 /// Twice the number of inodes needed to create one.
@@ -82,12 +82,12 @@ enum Content {
 
 impl Content {
     /// The throttling delay after this write: otherwise large tables that keep changing would occupy a whole CPU.
-    fn rest(&self) -> Duration {
-        const EACH: Duration = Duration::from_micros(100);
-        const MOST: Duration = Duration::from_millis(500);
+    fn throttle_delay(&self) -> Duration {
+        const PER_ENTRY: Duration = Duration::from_micros(100);
+        const DELAY_MAX: Duration = Duration::from_millis(500);
         let Self::Tables(network) = self else { return Duration::ZERO };
         let entries = network.tables.endpoints.len() + network.tables.services.len();
-        EACH.saturating_mul(entries.try_into().unwrap_or(u32::MAX)).min(MOST)
+        PER_ENTRY.saturating_mul(entries.try_into().unwrap_or(u32::MAX)).min(DELAY_MAX)
     }
 }
 
@@ -102,7 +102,7 @@ impl Queue {
     }
 
     /// Ends the throttling delay, so that queued writes start at once.
-    fn hurry(&self) {
+    fn flush_now(&self) {
         self.lock().is_urgent = true;
         self.changed.notify_all();
     }
@@ -148,7 +148,7 @@ impl Disk {
         let writer = std::thread::Builder::new().name("worker-state".into()).spawn(move || {
             let mut rest = Duration::ZERO;
             while let Some(files) = work.take(rest) {
-                rest = files.values().map(Content::rest).sum();
+                rest = files.values().map(Content::throttle_delay).sum();
                 for (path, content) in files {
                     work.write(&path, content);
                 }
@@ -159,15 +159,15 @@ impl Disk {
 
     /// Why writes have been failing or hanging for some time. Call it regularly: time counts from the call that first
     /// sees the problem, and each call probes a failing disk again.
-    pub(super) fn trouble(&self, now: Instant, timing: Timing) -> Option<String> {
+    pub(super) fn check_health(&self, now: Instant, timing: Timing) -> Option<String> {
         let mut state = self.queue.lock();
         if std::mem::take(&mut state.is_doubted) || state.refusal.is_some() {
             state.files.insert(self.root.join("probe"), Content::Probe(self.run_dir.join("probe")));
             self.queue.changed.notify_all();
         }
         let (reason, patience_ms) = match state.refusal.clone() {
-            Some(refusal) => (refusal, REFUSED_MS),
-            None if state.is_writing => (format!("the disk of {} does not answer", self.root.display()), HANGS_MS),
+            Some(refusal) => (refusal, WRITE_FAILURE_MS),
+            None if state.is_writing => (format!("the disk of {} does not answer", self.root.display()), WRITE_HANG_MS),
             None => return None,
         };
         let since = *state.noticed.get_or_insert(now);
@@ -175,7 +175,7 @@ impl Disk {
     }
 
     /// Probes the disk at the next health check: it may have space for these small files, but not for a container.
-    pub(super) fn doubt(&self) {
+    pub(super) fn request_probe(&self) {
         self.queue.lock().is_doubted = true;
     }
 
@@ -235,7 +235,7 @@ impl Disk {
     /// Stores the expiry of that lease.
     pub(super) fn put_lease(&self, until_ns: i64) {
         self.queue.put(self.root.join("lease"), Content::Bytes(until_ns.to_string().into_bytes()));
-        self.queue.hurry();
+        self.queue.flush_now();
     }
 
     /// Remembers a task, but no credentials.
@@ -257,7 +257,7 @@ impl Disk {
         let has_others = before.is_none_or(|before| before.tables.networks != network.tables.networks);
         self.queue.put(self.root.join("tables"), Content::Tables(network));
         if has_others {
-            self.queue.hurry();
+            self.queue.flush_now();
         }
     }
 
@@ -335,7 +335,7 @@ mod tests {
         let run_dir = directory.path().to_owned();
         let disk = Disk { root: directory.path().join("blocked"), run_dir, queue: Arc::default(), writer: None };
         let begun = Instant::now();
-        let trouble = |seconds| disk.trouble(begun + Duration::from_secs(seconds), Timing::default());
+        let trouble = |seconds| disk.check_health(begun + Duration::from_secs(seconds), Timing::default());
         let work = || {
             for (path, content) in disk.queue.take(Duration::ZERO).unwrap() {
                 disk.queue.write(&path, content);
@@ -356,7 +356,7 @@ mod tests {
         assert!(trouble(80).unwrap().ends_with("does not answer"));
         // Some files can be made, but too few.
         std::fs::create_dir(disk.root.join("probe.9")).unwrap();
-        disk.doubt();
+        disk.request_probe();
         assert!(trouble(85).is_some());
         work();
         assert!(trouble(90).unwrap().contains("probe.9"));
@@ -365,7 +365,7 @@ mod tests {
         work();
         // The disk is well, and the memory is not.
         std::fs::create_dir(disk.run_dir.join("probe.7")).unwrap();
-        disk.doubt();
+        disk.request_probe();
         assert_eq!(trouble(95), None);
         work();
         assert_eq!(trouble(100), None);
@@ -377,7 +377,7 @@ mod tests {
         let (queue, for_ever) = (Queue::default(), Duration::from_secs(3600));
         queue.put("a".into(), Content::Nothing);
         queue.put("b".into(), Content::Nothing);
-        queue.hurry();
+        queue.flush_now();
         assert_eq!(queue.take(for_ever).unwrap().len(), 2);
         queue.put("c".into(), Content::Nothing);
         queue.lock().closed = true;

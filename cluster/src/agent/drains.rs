@@ -12,13 +12,13 @@ use crate::api::{DrainedRequest, SessionMessage};
 use crate::env::Clock;
 use crate::executor::Controller;
 use crate::model::TaskId;
-use crate::transport::Lane;
+use crate::transport::ConnectionKind;
 
 /// Grace period for packets sent before every node stopped routing to the task: they may be queued on busy hosts, and
 /// datagrams are not retransmitted.
-const UNDER_WAY: Duration = Duration::from_millis(100);
+const IN_FLIGHT_GRACE: Duration = Duration::from_millis(100);
 /// How often a task's connections are counted.
-const COUNT: Duration = Duration::from_millis(50);
+const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The link to the managers, and the current session.
 pub(super) type Session = (Arc<dyn ManagerLink>, watch::Receiver<Option<SessionMessage>>);
@@ -41,9 +41,9 @@ impl Drains {
     }
 
     /// Waits until no node sends new traffic to the task.
-    pub(super) async fn until_passed_over(&self, task: &TaskId) {
-        match self.clock.limit(self.longest, self.ask(task)).await {
-            Ok(true) => self.clock.sleep(UNDER_WAY).await,
+    pub(super) async fn wait_until_unrouted(&self, task: &TaskId) {
+        match self.clock.timeout(self.longest, self.confirm_drained(task)).await {
+            Ok(true) => self.clock.sleep(IN_FLIGHT_GRACE).await,
             Ok(false) => self.clock.sleep(self.usually).await,
             Err(_) => {
                 tracing::warn!(task.id = %task, "stopping the task before all nodes confirmed that they no longer \
@@ -53,24 +53,24 @@ impl Drains {
     }
 
     /// Whether the managers confirm this for every node.
-    async fn ask(&self, task: &TaskId) -> bool {
+    async fn confirm_drained(&self, task: &TaskId) -> bool {
         let Some((managers, session)) = &self.managers else { return false };
         let Some(session_id) = session.borrow().as_ref().map(|session| session.session_id.clone()) else {
             return false;
         };
-        let Ok(channel) = managers.channel(Lane::Calls).await else { return false };
+        let Ok(channel) = managers.channel(ConnectionKind::Calls).await else { return false };
         let request = DrainedRequest { session_id, task_id: task.to_string() };
         let answer = DispatcherClient::new(channel).drained(request).await;
         answer.is_ok_and(|answer| !answer.into_inner().unsure)
     }
 
     /// Waits until the container has no inbound connections, for at most `longest`.
-    pub(super) async fn until_done(&self, controller: &dyn Controller, longest: Duration) {
+    pub(super) async fn wait_for_connections(&self, controller: &dyn Controller, longest: Duration) {
         let begun = self.clock.instant();
         while self.clock.instant().saturating_duration_since(begun) < longest {
             match controller.connections().await {
                 Ok(0) | Err(_) => return,
-                Ok(_) => self.clock.sleep(COUNT).await,
+                Ok(_) => self.clock.sleep(CONNECTION_POLL_INTERVAL).await,
             }
         }
     }
@@ -84,14 +84,14 @@ mod tests {
 
     use super::*;
     use crate::agent::ConnectError;
-    use crate::env::HandClock;
+    use crate::env::ManualClock;
 
     /// It never answers.
     struct Hanging;
 
     #[async_trait]
     impl ManagerLink for Hanging {
-        async fn channel(&self, _: Lane) -> Result<Channel, ConnectError> {
+        async fn channel(&self, _: ConnectionKind) -> Result<Channel, ConnectError> {
             std::future::pending().await
         }
 
@@ -104,13 +104,13 @@ mod tests {
 
     #[test]
     fn a_slow_machine_has_more_time_until_a_task_is_stopped_all_the_same() {
-        let hands = HandClock::at(1);
+        let hands = ManualClock::starting_at(1);
         let (_session, told) = watch::channel(Some(SessionMessage::default()));
         let managers: Session = (Arc::new(Hanging), told);
         let longest = Duration::from_secs(8);
         let drains = Drains::new(Some(managers), Duration::ZERO, longest, Arc::new(hands.clone()));
         let task = TaskId::from("t");
-        let mut asking = Box::pin(drains.until_passed_over(&task));
+        let mut asking = Box::pin(drains.wait_until_unrouted(&task));
         assert!((&mut asking).now_or_never().is_none());
         hands.advance(longest - Duration::from_secs(1));
         assert!((&mut asking).now_or_never().is_none());

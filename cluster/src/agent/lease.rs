@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use crate::env::Clock;
 
 /// The maximum delay before expiry is noticed after the host resumes.
-const STEP: Duration = Duration::from_secs(1);
+const EXPIRY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A point in time on both the monotonic and the wall clock.
 #[derive(Debug, Clone, Copy)]
@@ -68,7 +68,7 @@ impl Lease {
     pub(super) fn renew(&self, sent: Moment) -> i64 {
         *self.until.lock().unwrap_or_else(PoisonError::into_inner) = sent.after(self.length);
         self.renewals.send_modify(|renewals| *renewals += 1);
-        self.clock.now_ns().saturating_add(nanoseconds(self.left()))
+        self.clock.now_ns().saturating_add(nanoseconds(self.remaining()))
     }
 
     /// Signals every renewal.
@@ -77,30 +77,30 @@ impl Lease {
     }
 
     /// How long a container may still run if this agent, which would stop it earlier, dies.
-    pub(super) fn left_without_agent(&self) -> Duration {
-        self.left() + self.length / 8
+    pub(super) fn remaining_without_agent(&self) -> Duration {
+        self.remaining() + self.length / 8
     }
 
     /// The time remaining; zero once expired.
-    pub(super) fn left(&self) -> Duration {
+    pub(super) fn remaining(&self) -> Duration {
         let until = *self.until.lock().unwrap_or_else(PoisonError::into_inner);
         let wall_ns = until.wall_ns.saturating_sub(self.clock.now_ns()).max(0);
         until.passed.saturating_duration_since(self.clock.instant()).min(Duration::from_nanos(wall_ns.unsigned_abs()))
     }
 
     /// Waits until the lease expires.
-    pub(super) async fn over(&self) {
+    pub(super) async fn expired(&self) {
         loop {
-            let left = self.left();
+            let left = self.remaining();
             if left.is_zero() {
                 return;
             }
-            self.clock.sleep(left.min(STEP)).await;
+            self.clock.sleep(left.min(EXPIRY_POLL_INTERVAL)).await;
         }
     }
 
     /// The maximum interval between heartbeats.
-    pub(super) fn period(&self) -> Duration {
+    pub(super) fn renewal_interval(&self) -> Duration {
         self.length / 4
     }
 }
@@ -108,42 +108,42 @@ impl Lease {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::HandClock;
+    use crate::env::ManualClock;
 
     const LENGTH: Duration = Duration::from_secs(15);
 
     #[test]
     fn it_counts_from_the_question_and_outlives_the_agent() {
-        let hands = HandClock::at(1_000_000_000_000);
+        let hands = ManualClock::starting_at(1_000_000_000_000);
         let clock: Arc<dyn Clock> = Arc::new(hands.clone());
         let lease = Lease::resumed(clock.clone(), LENGTH, None);
-        assert_eq!(lease.left(), LENGTH);
+        assert_eq!(lease.remaining(), LENGTH);
         let sent = lease.moment();
         hands.advance(Duration::from_secs(4));
         let until = lease.renew(sent);
-        assert_eq!((lease.left(), until), (Duration::from_secs(11), clock.now_ns() + 11_000_000_000));
+        assert_eq!((lease.remaining(), until), (Duration::from_secs(11), clock.now_ns() + 11_000_000_000));
         hands.advance(Duration::from_secs(5));
-        assert_eq!(Lease::resumed(clock.clone(), LENGTH, Some(until)).left(), Duration::from_secs(6));
+        assert_eq!(Lease::resumed(clock.clone(), LENGTH, Some(until)).remaining(), Duration::from_secs(6));
         hands.advance(Duration::from_secs(7));
-        assert_eq!(Lease::resumed(clock.clone(), LENGTH, Some(until)).left(), Duration::ZERO);
+        assert_eq!(Lease::resumed(clock.clone(), LENGTH, Some(until)).remaining(), Duration::ZERO);
         // Whatever the clock says meanwhile, it is never longer.
-        assert_eq!(Lease::resumed(clock, LENGTH, Some(i64::MAX)).left(), LENGTH);
-        assert_eq!(lease.left(), Duration::ZERO);
+        assert_eq!(Lease::resumed(clock, LENGTH, Some(i64::MAX)).remaining(), LENGTH);
+        assert_eq!(lease.remaining(), Duration::ZERO);
     }
 
     #[test]
     fn it_goes_on_while_the_machine_sleeps() {
-        let hands = HandClock::at(1_000_000_000_000);
+        let hands = ManualClock::starting_at(1_000_000_000_000);
         let lease = Lease::resumed(Arc::new(hands.clone()), LENGTH, None);
         let sent = lease.moment();
         hands.set(hands.now() + Duration::from_secs(6));
-        assert_eq!(lease.left(), Duration::from_secs(9));
+        assert_eq!(lease.remaining(), Duration::from_secs(9));
         hands.set(hands.now() + Duration::from_secs(3600));
-        assert_eq!(lease.left(), Duration::ZERO);
+        assert_eq!(lease.remaining(), Duration::ZERO);
         lease.renew(sent);
-        assert_eq!(lease.left(), Duration::ZERO, "the question is as old");
+        assert_eq!(lease.remaining(), Duration::ZERO, "the question is as old");
         lease.renew(lease.moment());
         hands.set(hands.now() - Duration::from_secs(3600));
-        assert_eq!(lease.left(), LENGTH, "a clock that is set back gives nothing");
+        assert_eq!(lease.remaining(), LENGTH, "a clock that is set back gives nothing");
     }
 }

@@ -11,9 +11,9 @@ use crate::executor::Executor;
 use crate::model::TaskId;
 
 /// How long a report waits for the samples.
-const PATIENCE: Duration = Duration::from_secs(1);
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Tasks sampled per batch: an overloaded host reports the batches that finished in time.
-const PART: usize = 100;
+const BATCH_SIZE: usize = 100;
 
 /// Keeps the previous sample, because CPU usage is the difference between two readings of CPU time.
 pub(super) struct Meter {
@@ -36,13 +36,13 @@ impl Meter {
         let known: Vec<_> = tasks.iter().filter_map(|id| self.local.get(id)).collect();
         let (mut found, mut read) = (Vec::new(), Vec::new());
         let reading = async {
-            for part in known.chunks(PART) {
+            for part in known.chunks(BATCH_SIZE) {
                 let used = self.executor.usage(part.to_vec()).await;
                 let now = self.clock.instant();
                 found.extend(used.into_iter().map(|(task, usage)| (task, usage, now)));
             }
         };
-        if self.clock.limit(PATIENCE, reading).await.is_err() {
+        if self.clock.timeout(SAMPLE_TIMEOUT, reading).await.is_err() {
             tracing::debug!("not all tasks could be measured in time");
         }
         for (task, usage, now) in found {

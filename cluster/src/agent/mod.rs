@@ -35,18 +35,18 @@ use tonic::transport::Channel;
 use tracing::Instrument;
 
 use crate::api::SessionMessage;
-use crate::env::Surroundings;
+use crate::env::AgentEnv;
 use crate::executor::Executor;
 use crate::model::{NodeAuthority, NodeId};
 use crate::timing::Timing;
-use crate::transport::{Lane, Managers, WireError};
+use crate::transport::{ConnectionKind, Managers, WireError};
 use session::SessionError;
 use worker::Worker;
 
 /// Pause between the end of load balancing to a task and its stop signal.
 pub(crate) const DRAIN_DEFAULT: Duration = Duration::from_millis(500);
 /// A session lost for this many milliseconds (before scaling) is reported to the user.
-const TROUBLE_MS: u64 = 15_000;
+const SESSION_LOSS_REPORT_MS: u64 = 15_000;
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
 
@@ -59,7 +59,7 @@ pub(crate) struct ConnectError(pub String);
 #[async_trait]
 pub(crate) trait ManagerLink: Send + Sync + 'static {
     /// A channel to any manager, which forwards to the leader.
-    async fn channel(&self, lane: Lane) -> Result<Channel, ConnectError>;
+    async fn channel(&self, lane: ConnectionKind) -> Result<Channel, ConnectError>;
 
     /// Reports that the last channel failed, so that the next call returns another.
     fn failed(&self);
@@ -75,7 +75,7 @@ pub(crate) trait ManagerLink: Send + Sync + 'static {
 
 #[async_trait]
 impl ManagerLink for Managers {
-    async fn channel(&self, lane: Lane) -> Result<Channel, ConnectError> {
+    async fn channel(&self, lane: ConnectionKind) -> Result<Channel, ConnectError> {
         Self::channel(self, lane).await.map_err(|error: WireError| {
             let cause = error.source().map(|source| format!(": {source}")).unwrap_or_default();
             ConnectError(format!("{error}{cause}"))
@@ -83,15 +83,15 @@ impl ManagerLink for Managers {
     }
 
     fn failed(&self) {
-        Self::failed(self);
+        Self::fail_over(self);
     }
 
     async fn find(&self) {
-        Self::find(self).await;
+        Self::select_responsive(self).await;
     }
 
     async fn has_better(&self, session: &str) -> bool {
-        self.returns_to_first(session).await
+        self.try_return_to_preferred(session).await
     }
 }
 
@@ -124,7 +124,7 @@ pub(crate) struct AgentConfig {
     /// Time limits of calls to the managers.
     pub timing: Timing,
     /// The clock and the random number generator.
-    pub surroundings: Surroundings,
+    pub surroundings: AgentEnv,
 }
 
 /// The worker.
@@ -150,7 +150,7 @@ impl Agent {
     async fn work(self, stop: CancellationToken) -> io::Result<()> {
         let mut worker = Worker::start(self.config.clone(), stop.clone())?;
         tokio::select! {
-            () = stop.cancelled() => session::say_returning(&self.config).await,
+            () = stop.cancelled() => session::announce_restart(&self.config).await,
             () = self.keep_session(&mut worker) => {}
         }
         worker.stop().await;
@@ -176,7 +176,7 @@ impl Agent {
             }
             // The threshold is longer than an election takes.
             let lost = clock.instant().saturating_duration_since(*lost_at.get_or_insert_with(|| clock.instant()));
-            if error.is_shut_out() || lost >= self.config.timing.scale(TROUBLE_MS) {
+            if error.is_forbidden() || lost >= self.config.timing.scale(SESSION_LOSS_REPORT_MS) {
                 self.config.trouble.send_replace(Some(format!("no session with a manager: {error}")));
             }
             match &error {

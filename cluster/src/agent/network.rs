@@ -9,21 +9,21 @@ use tokio_util::sync::CancellationToken;
 use tracing::Span;
 use tracing::field::Empty;
 
-use crate::env::Surroundings;
-use crate::executor::{Configured, Executor, NodeNetwork};
+use crate::env::AgentEnv;
+use crate::executor::{Executor, NetworkConfigResult, NodeNetwork};
 use crate::model::NetworkId;
 use crate::traces::{TRACED, traced};
 
 /// Debounce window after a change. A change that arrives later is applied at once.
-const SETTLE: Duration = Duration::from_millis(30);
+const DEBOUNCE: Duration = Duration::from_millis(30);
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 /// Interval of the full resync, regardless of changes in between. It repairs outside changes to the data plane.
-const REPAIR: Duration = Duration::from_secs(10);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The current state of the node's data plane.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Carried {
+pub(super) struct DataPlaneStatus {
     /// IDs of the networks configured on the node.
     pub networks: BTreeSet<NetworkId>,
     /// The networks that should be configured but are not, and why.
@@ -31,12 +31,12 @@ pub(super) struct Carried {
     /// Why the last attempt could not change anything.
     pub trouble: Option<String>,
     /// The latest assignment set that is fully applied, apart from persistent failures.
-    pub applied: Option<Set>,
+    pub applied: Option<AssignmentSetId>,
 }
 
 /// Names a set of assignments.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Set {
+pub(super) struct AssignmentSetId {
     /// The session in which it arrived.
     pub session_id: String,
     /// Its name within that session.
@@ -45,26 +45,26 @@ pub(super) struct Set {
 
 /// The desired network state of the node.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Wanted {
+pub(super) struct DesiredNetwork {
     pub network: Arc<NodeNetwork>,
     /// The assignment set that it comes from; `None` for the worker's stored state.
-    pub set: Option<Set>,
+    pub set: Option<AssignmentSetId>,
 }
 
 /// Schedules the periodic resync: passing the executor the same tables again makes it check everything. Changes do not
 /// postpone a resync, and a change that arrived earlier does not wait for it.
 #[derive(Debug, Default)]
-struct Looks {
-    given: Option<Wanted>,
+struct ResyncSchedule {
+    given: Option<DesiredNetwork>,
     /// When the next resync is due; `None` during one.
     due: Option<Instant>,
     /// A change finished after that time.
     is_overdue: bool,
 }
 
-impl Looks {
+impl ResyncSchedule {
     /// The state to pass to the executor in this iteration.
-    fn next(&mut self, newest: impl FnOnce() -> Option<Wanted>) -> Option<Wanted> {
+    fn next(&mut self, newest: impl FnOnce() -> Option<DesiredNetwork>) -> Option<DesiredNetwork> {
         let next = if std::mem::take(&mut self.is_overdue) { self.given.clone() } else { newest() };
         let is_same = self.given.iter().zip(&next).all(|(given, next)| Arc::ptr_eq(&given.network, &next.network));
         if is_same {
@@ -75,8 +75,8 @@ impl Looks {
     }
 
     /// The time from the end of an iteration to the next resync.
-    fn pause(&mut self, ended: Instant) -> Duration {
-        let pause = self.due.get_or_insert(ended + REPAIR).saturating_duration_since(ended);
+    fn time_until_resync(&mut self, ended: Instant) -> Duration {
+        let pause = self.due.get_or_insert(ended + RESYNC_INTERVAL).saturating_duration_since(ended);
         self.is_overdue = pause.is_zero();
         pause
     }
@@ -85,9 +85,9 @@ impl Looks {
 /// Applies each state from `wanted` until `stop`, and publishes the result in `carried`.
 pub(super) async fn run(
     executor: Arc<dyn Executor>,
-    Surroundings { clock, measures, .. }: Surroundings,
-    mut wanted: watch::Receiver<Option<Wanted>>,
-    carried: watch::Sender<Carried>,
+    AgentEnv { clock, measures, .. }: AgentEnv,
+    mut wanted: watch::Receiver<Option<DesiredNetwork>>,
+    carried: watch::Sender<DataPlaneStatus>,
     stop: CancellationToken,
 ) {
     let mut retry = RETRY_MIN;
@@ -95,11 +95,11 @@ pub(super) async fn run(
     let mut made: Option<Arc<NodeNetwork>> = None;
     // The previous attempt's error.
     let mut lasting: Option<String> = None;
-    let mut looks = Looks::default();
+    let mut looks = ResyncSchedule::default();
     loop {
         let begun = clock.instant();
         let newest = looks.next(|| wanted.borrow_and_update().clone());
-        let is_made = |newest: &Wanted| made.as_ref().is_some_and(|made| Arc::ptr_eq(made, &newest.network));
+        let is_made = |newest: &DesiredNetwork| made.as_ref().is_some_and(|made| Arc::ptr_eq(made, &newest.network));
         let is_news = newest.as_ref().is_some_and(|newest| !is_made(newest));
         if let Some(newest) = newest.as_ref().filter(|_| is_news) {
             // No task may join a network that is about to be removed.
@@ -114,10 +114,10 @@ pub(super) async fn run(
         let pause = match newest {
             None => Duration::MAX,
             // A half-made change is not interrupted, or the kernel and the plan would differ until the next one.
-            Some(Wanted { network, set }) => match traced(span, executor.configure_network(&network)).await {
-                Ok(Configured { missing, trouble, changes }) => {
+            Some(DesiredNetwork { network, set }) => match traced(span, executor.configure_network(&network)).await {
+                Ok(NetworkConfigResult { missing, trouble, changes }) => {
                     let took = clock.instant().saturating_duration_since(begun);
-                    measures.networks_made(took, if is_news { 0 } else { changes });
+                    measures.observe_network_apply(took, if is_news { 0 } else { changes });
                     made = trouble.is_none().then(|| network.clone());
                     if let Some(error) = &trouble {
                         tracing::warn!(error, "not all of the node's networks could be configured");
@@ -127,10 +127,10 @@ pub(super) async fn run(
                     // If a retry fails the same way, count the set as applied: a task drain that waits for this node
                     // would otherwise wait in vain.
                     let is_applied = trouble.is_none() || trouble == lasting;
-                    let now = Carried { networks, missing, trouble: None, applied: set };
+                    let now = DataPlaneStatus { networks, missing, trouble: None, applied: set };
                     carried.send_if_modified(|carried| {
                         let applied = if is_applied { now.applied.clone() } else { carried.applied.clone() };
-                        let now = Carried { applied, ..now.clone() };
+                        let now = DataPlaneStatus { applied, ..now.clone() };
                         std::mem::replace(carried, now.clone()) != now
                     });
                     retry = if trouble.is_some() { (retry * 2).min(RETRY_MAX) } else { RETRY_MIN };
@@ -151,14 +151,14 @@ pub(super) async fn run(
             },
         };
         let ended = clock.instant();
-        let pause = looks.pause(ended).min(pause);
+        let pause = looks.time_until_resync(ended).min(pause);
         tokio::select! {
             () = stop.cancelled() => return,
             () = clock.sleep(pause) => continue,
             // A pending change is left for the iteration after the resync.
             changed = wanted.changed(), if !looks.is_overdue => if changed.is_err() { return },
         }
-        if let Some(rest) = SETTLE.checked_sub(clock.instant().saturating_duration_since(ended)) {
+        if let Some(rest) = DEBOUNCE.checked_sub(clock.instant().saturating_duration_since(ended)) {
             clock.sleep(rest).await;
         }
     }
@@ -177,7 +177,7 @@ mod tests {
     use async_trait::async_trait;
 
     use super::*;
-    use crate::env::HandClock;
+    use crate::env::ManualClock;
     use crate::executor::{Controller, ExecutorError};
     use crate::model::{AssignedNetwork, NetworkTables, NodeDescription, Task, TaskId};
 
@@ -196,19 +196,19 @@ mod tests {
             Ok(NodeDescription::default())
         }
 
-        async fn configure_network(&self, network: &NodeNetwork) -> Result<Configured, ExecutorError> {
+        async fn configure_network(&self, network: &NodeNetwork) -> Result<NetworkConfigResult, ExecutorError> {
             let mut looks = self.looks.lock().unwrap();
             *looks = (looks.0 + u32::from(looks.1 == *network), network.clone());
             let mut attempts = self.attempts.lock().unwrap();
             *attempts += 1;
             let reason = "File exists".to_owned();
             Ok(match *attempts == 1 || self.never {
-                true => Configured {
+                true => NetworkConfigResult {
                     missing: [("broken".into(), reason.clone())].into(),
                     trouble: Some(reason),
-                    ..Configured::default()
+                    ..NetworkConfigResult::default()
                 },
-                false => Configured::default(),
+                false => NetworkConfigResult::default(),
             })
         }
 
@@ -230,21 +230,21 @@ mod tests {
     }
 
     /// Two networks, in a set of this name.
-    fn wanted(name: &str) -> Wanted {
+    fn wanted(name: &str) -> DesiredNetwork {
         let assigned = |id: &str| AssignedNetwork { id: id.into(), ..AssignedNetwork::default() };
         let networks = vec![assigned("broken"), assigned("healthy")];
         let tables = NetworkTables { networks, ..NetworkTables::default() };
         let network = Arc::new(NodeNetwork { tables, ..NodeNetwork::default() });
-        Wanted { network, set: Some(Set { session_id: "s".to_owned(), name: name.to_owned() }) }
+        DesiredNetwork { network, set: Some(AssignmentSetId { session_id: "s".to_owned(), name: name.to_owned() }) }
     }
 
     #[tokio::test]
     async fn a_network_that_can_never_be_made_keeps_nobody_waiting_for_the_others() {
         let (wanting, receiver) = watch::channel(Some(wanted("1")));
-        let (sender, mut carried) = watch::channel(Carried::default());
+        let (sender, mut carried) = watch::channel(DataPlaneStatus::default());
         let stop = CancellationToken::new();
         let machine = Arc::new(Machine { never: true, ..Machine::default() });
-        let running = tokio::spawn(run(machine, Surroundings::system(), receiver, sender, stop.clone()));
+        let running = tokio::spawn(run(machine, AgentEnv::system(), receiver, sender, stop.clone()));
         for name in ["1", "2"] {
             let newest = wanted(name);
             wanting.send(Some(newest.clone())).unwrap();
@@ -260,10 +260,10 @@ mod tests {
         let newest = wanted("1");
         let set = newest.set.clone();
         let (_wanted, receiver) = watch::channel(Some(newest));
-        let (sender, mut carried) = watch::channel(Carried::default());
+        let (sender, mut carried) = watch::channel(DataPlaneStatus::default());
         let stop = CancellationToken::new();
         let running =
-            tokio::spawn(run(Arc::new(Machine::default()), Surroundings::system(), receiver, sender, stop.clone()));
+            tokio::spawn(run(Arc::new(Machine::default()), AgentEnv::system(), receiver, sender, stop.clone()));
         carried.changed().await.unwrap();
         let first = carried.borrow_and_update().clone();
         assert_eq!(first.networks, ["healthy".into()].into());
@@ -278,7 +278,7 @@ mod tests {
     }
 
     /// In small steps, before each of which the others do what is due.
-    async fn pass(clock: &HandClock, duration: Duration) {
+    async fn pass(clock: &ManualClock, duration: Duration) {
         for _ in 0..duration.as_millis() / 5 {
             tokio::task::yield_now().await;
             clock.advance(Duration::from_millis(5));
@@ -287,20 +287,20 @@ mod tests {
 
     #[tokio::test]
     async fn changes_put_no_look_off() {
-        for apart in [Duration::from_secs(9), SETTLE / 2] {
+        for apart in [Duration::from_secs(9), DEBOUNCE / 2] {
             let (wanting, receiver) = watch::channel(None);
-            let (stop, clock) = (CancellationToken::new(), Arc::new(HandClock::at(0)));
+            let (stop, clock) = (CancellationToken::new(), Arc::new(ManualClock::starting_at(0)));
             let machine = Arc::new(Machine { attempts: 1.into(), ..Machine::default() });
-            let surroundings = Surroundings { clock: clock.clone(), ..Surroundings::system() };
+            let surroundings = AgentEnv { clock: clock.clone(), ..AgentEnv::system() };
             let carried = watch::Sender::default();
             let running = tokio::spawn(run(machine.clone(), surroundings, receiver, carried, stop.clone()));
-            let last = (0..).take_while(|number| apart * *number < REPAIR * 7 / 2).last().unwrap();
+            let last = (0..).take_while(|number| apart * *number < RESYNC_INTERVAL * 7 / 2).last().unwrap();
             for number in 0..=last {
                 let network = NodeNetwork { data_path_addr: number.to_string(), ..NodeNetwork::default() };
-                wanting.send(Some(Wanted { network: Arc::new(network), set: None })).unwrap();
+                wanting.send(Some(DesiredNetwork { network: Arc::new(network), set: None })).unwrap();
                 pass(&clock, apart).await;
             }
-            pass(&clock, SETTLE * 2).await;
+            pass(&clock, DEBOUNCE * 2).await;
             stop.cancel();
             running.await.unwrap();
             let (looks, given) = machine.looks.lock().unwrap().clone();

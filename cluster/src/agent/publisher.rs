@@ -21,13 +21,13 @@ use crate::api::log_broker_client::LogBrokerClient;
 use crate::api::{ListenSubscriptionsRequest, PublishLogsMessage};
 use crate::env::Clock;
 use crate::executor::{Executor, ExecutorError};
-use crate::model::{LogAnswer, LogOptions, LogOrder, NodeId, TaskId, TaskLine};
+use crate::model::{BrokerRequest, LogBatch, LogOptions, NodeId, TaskId, TaskLine};
 
 const RETRY: Duration = Duration::from_secs(1);
 /// Lines in one message.
 const CHUNK: usize = 64;
 /// Messages queued for the leader; when it is slow, the log readers wait.
-const DEPTH: usize = 8;
+const QUEUE_DEPTH: usize = 8;
 
 struct Publisher {
     client: LogBrokerClient<Channel>,
@@ -72,13 +72,13 @@ async fn listen(publisher: &Arc<Publisher>) -> Result<(), Status> {
                 open.remove(&id);
             }
         }
-        match LogOrder::from(order) {
-            LogOrder::Close { id } => {
+        match BrokerRequest::from(order) {
+            BrokerRequest::Close { id } => {
                 if let Some(token) = open.remove(&id) {
                     token.cancel();
                 }
             }
-            LogOrder::Read { id, task_ids, options } => {
+            BrokerRequest::Read { id, task_ids, options } => {
                 let token = open.entry(id.clone()).or_default().clone();
                 let publisher = publisher.clone();
                 let span = tracing::info_span!("logs", subscription.id = id);
@@ -88,7 +88,7 @@ async fn listen(publisher: &Arc<Publisher>) -> Result<(), Status> {
                 };
                 sending.spawn(sent.instrument(span));
             }
-            LogOrder::Tunnel { id, task_id, end } => {
+            BrokerRequest::Tunnel { id, task_id, end } => {
                 let publisher = publisher.clone();
                 let span = tracing::info_span!("tunnel", subscription.id = id, task.id = %task_id);
                 let served = async move {
@@ -109,7 +109,7 @@ async fn listen(publisher: &Arc<Publisher>) -> Result<(), Status> {
 }
 
 async fn publish(publisher: &Publisher, id: &str, task_ids: &[TaskId], options: &LogOptions) {
-    let (sender, receiver) = mpsc::channel(DEPTH);
+    let (sender, receiver) = mpsc::channel(QUEUE_DEPTH);
     let mut client = publisher.client.clone();
     let mut sending = std::pin::pin!(client.publish_logs(ReceiverStream::new(receiver)));
     // Stop reading as soon as the leader ends the call, even if the containers print nothing more.
@@ -125,7 +125,7 @@ async fn publish(publisher: &Publisher, id: &str, task_ids: &[TaskId], options: 
 type Lines = BoxStream<'static, Result<TaskLine, ExecutorError>>;
 
 /// Merges the lines of several tasks by timestamp. Every stream must be finite.
-fn in_order(streams: Vec<Lines>) -> impl Stream<Item = Result<TaskLine, ExecutorError>> + Send {
+fn merge_by_time(streams: Vec<Lines>) -> impl Stream<Item = Result<TaskLine, ExecutorError>> + Send {
     let streams: Vec<_> = streams.into_iter().map(StreamExt::peekable).collect();
     stream::unfold(streams, async |mut streams| {
         let mut first = None;
@@ -162,9 +162,9 @@ async fn read(
         });
         streams.push(named.boxed());
     }
-    let answer = |lines, end| PublishLogsMessage::from(LogAnswer { id: id.to_owned(), lines, end });
+    let answer = |lines, end| PublishLogsMessage::from(LogBatch { id: id.to_owned(), lines, end });
     let mut error = String::new();
-    let lines = if options.follow { select_all(streams).boxed() } else { in_order(streams).boxed() };
+    let lines = if options.follow { select_all(streams).boxed() } else { merge_by_time(streams).boxed() };
     let mut chunks = lines.ready_chunks(CHUNK);
     while let Some(chunk) = chunks.next().await {
         let mut lines = Vec::new();

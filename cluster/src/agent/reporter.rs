@@ -45,7 +45,7 @@ impl Reporter {
     }
 
     /// The statuses that the leader has not acknowledged yet.
-    pub(super) fn waiting(&self) -> Vec<(TaskId, TaskStatus)> {
+    pub(super) fn unacknowledged(&self) -> Vec<(TaskId, TaskStatus)> {
         self.with(|tasks| {
             let waiting = tasks.iter().filter(|(_, entry)| !entry.taken);
             waiting.map(|(id, entry)| (id.clone(), entry.status.clone())).collect()
@@ -53,14 +53,14 @@ impl Reporter {
     }
 
     /// Waits until no task is starting. Until then, more statuses will follow soon.
-    pub(super) async fn settled(&self) {
+    pub(super) async fn wait_until_none_starting(&self) {
         while self.with(|tasks| tasks.values().any(|entry| entry.status.state == TaskState::Starting)) {
             self.arrived.notified().await;
         }
     }
 
     /// Marks these statuses as acknowledged by the leader.
-    pub(super) fn taken(&self, reports: &[(TaskId, TaskStatus)]) {
+    pub(super) fn acknowledge(&self, reports: &[(TaskId, TaskStatus)]) {
         self.with(|tasks| {
             for (id, status) in reports {
                 if let Some(entry) = tasks.get_mut(id) {
@@ -72,7 +72,7 @@ impl Reporter {
     }
 
     /// Waits until the leader has acknowledged the task's latest status.
-    pub(super) async fn delivered(&self, task_id: &str) {
+    pub(super) async fn wait_until_acknowledged(&self, task_id: &str) {
         loop {
             let took = self.took.notified();
             if self.with(|tasks| tasks.get(task_id).is_none_or(|entry| entry.taken)) {
@@ -95,12 +95,12 @@ mod tests {
         let reporter = Reporter::default();
         reporter.report(&"a".into(), status(TaskState::Starting));
         reporter.report(&"b".into(), status(TaskState::Running));
-        let sent = reporter.waiting();
+        let sent = reporter.unacknowledged();
         reporter.report(&"a".into(), status(TaskState::Running));
-        reporter.taken(&sent);
-        assert_eq!(reporter.waiting().iter().map(|(id, _)| id.as_str()).collect::<Vec<_>>(), ["a"]);
+        reporter.acknowledge(&sent);
+        assert_eq!(reporter.unacknowledged().iter().map(|(id, _)| id.as_str()).collect::<Vec<_>>(), ["a"]);
         reporter.send_all_again();
-        assert_eq!(reporter.waiting().len(), 2);
+        assert_eq!(reporter.unacknowledged().len(), 2);
     }
 
     #[test]
@@ -110,7 +110,7 @@ mod tests {
         report("a", TaskState::Starting);
         report("b", TaskState::Starting);
         report("held", TaskState::Ready);
-        let mut settled = Box::pin(reporter.settled());
+        let mut settled = Box::pin(reporter.wait_until_none_starting());
         report("a", TaskState::Running);
         assert_eq!((&mut settled).now_or_never(), None);
         report("b", TaskState::Failed);

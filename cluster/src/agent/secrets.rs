@@ -14,7 +14,7 @@ pub(super) struct Blobs(BTreeMap<(String, u64), Arc<AssignedBlob>>);
 /// A secret or config has not arrived yet. It was assigned with the task, so it will shortly, if it still exists.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{kind} {name} has not reached this node yet")]
-pub(super) struct Missing {
+pub(super) struct MissingBlob {
     kind: BlobKind,
     name: String,
 }
@@ -35,24 +35,24 @@ impl Blobs {
     ///
     /// # Errors
     /// They have not arrived yet.
-    pub(super) fn login(&self, container: &ContainerSpec) -> Result<String, Missing> {
+    pub(super) fn login(&self, container: &ContainerSpec) -> Result<String, MissingBlob> {
         let id = &container.registry_login;
         if id.is_empty() {
             // Older releases store them in the spec.
             return Ok(container.registry_auth.clone());
         }
         let found = self.0.get(&(id.clone(), 0)).map(|login| String::from_utf8_lossy(&login.data).into_owned());
-        found.ok_or_else(|| Missing { kind: BlobKind::Login, name: id.clone() })
+        found.ok_or_else(|| MissingBlob { kind: BlobKind::Login, name: id.clone() })
     }
 
     /// The secrets and configs that a container mounts, in the order of [`blob_references`].
     ///
     /// # Errors
     /// The first one that has not arrived yet.
-    pub(super) fn of(&self, container: &ContainerSpec) -> Result<Vec<Arc<AssignedBlob>>, Missing> {
+    pub(super) fn for_container(&self, container: &ContainerSpec) -> Result<Vec<Arc<AssignedBlob>>, MissingBlob> {
         let found = blob_references(container).map(|(kind, reference)| {
             let found = self.0.get(&(reference.blob_id.clone(), reference.version));
-            found.cloned().ok_or_else(|| Missing { kind, name: reference.name.clone() })
+            found.cloned().ok_or_else(|| MissingBlob { kind, name: reference.name.clone() })
         });
         found.collect()
     }

@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
 use super::meter::Meter;
-use super::network::Carried;
+use super::network::DataPlaneStatus;
 use super::publisher;
 use super::reporter::Reporter;
 use super::task::Shared;
@@ -22,32 +22,32 @@ use crate::api::{
     AppliedRequest, AssignmentsRequest, HeartbeatRequest, SessionMessage, SessionRequest, TaskStatusUpdate,
     TellUsageRequest, UpdateTaskStatusRequest,
 };
-use crate::env::Surroundings;
+use crate::env::AgentEnv;
 use crate::model::{NodeDescription, TaskId, TaskStatus};
 use crate::store::LEVEL;
-use crate::timing::usage_pauses;
-use crate::transport::Lane;
+use crate::timing::usage_sample_intervals;
+use crate::transport::ConnectionKind;
 
 /// Tables of a large swarm come in one message.
 const MESSAGE_MAX: usize = 64 << 20;
 /// How often the host is polled for changes to the node description.
-const DESCRIBE: Duration = Duration::from_secs(20);
+const DESCRIBE_INTERVAL: Duration = Duration::from_secs(20);
 /// Mean interval between checks for a better manager to relay the session. Jittered, so that nodes do not all check at
 /// once.
-const MOVE: Duration = Duration::from_secs(300);
+const REBALANCE_INTERVAL: Duration = Duration::from_secs(300);
 /// Response timeout, in milliseconds before scaling.
-const ANSWER_MS: u64 = 5000;
+const RESPONSE_TIMEOUT_MS: u64 = 5000;
 /// Timeout for a status report to be committed, in milliseconds before scaling. A busy leader responds late, and new
 /// sessions would add to its load; a dead leader is detected earlier by the heartbeats.
-const COMMITTED_MS: u64 = 30_000;
+const COMMIT_TIMEOUT_MS: u64 = 30_000;
 /// Response timeout of the last heartbeat, in milliseconds before scaling.
-const FAREWELL_MS: u64 = 300;
+const LAST_HEARTBEAT_TIMEOUT_MS: u64 = 300;
 /// A heartbeat is not sent more often, whatever the managers say.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
 /// From one report to the next while tasks are being started. The end of the last start is told at once.
 const REPORT_PAUSE: Duration = Duration::from_millis(50);
 /// Longest time a heartbeat waits for the network report that it carries.
-const REPORT_PATIENCE: Duration = Duration::from_secs(1);
+const NETWORK_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Statuses in one call.
 const REPORT_MAX: usize = 200;
 
@@ -58,7 +58,7 @@ pub(super) enum SessionError {
     #[error(transparent)]
     Connect(#[from] super::ConnectError),
     /// A manager refused, or the connection broke.
-    #[error("{}", crate::transport::explain(.0))]
+    #[error("{}", crate::transport::describe_status(.0))]
     Refused(Box<Status>),
     /// A manager did not answer.
     #[error("the manager did not answer {0} in time")]
@@ -79,7 +79,7 @@ pub(super) enum SessionError {
 
 impl SessionError {
     /// Whether the node is denied access, as after its removal. An election does not fix that.
-    pub(super) fn is_shut_out(&self) -> bool {
+    pub(super) fn is_forbidden(&self) -> bool {
         matches!(self, Self::Refused(status) if crate::error::kind_of(status) == ErrorKind::Forbidden)
     }
 }
@@ -90,21 +90,21 @@ impl From<Status> for SessionError {
     }
 }
 
-async fn limited<T>(
+async fn call_with_timeout<T>(
     config: &AgentConfig,
     what: &'static str,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, SessionError> {
-    limited_to(ANSWER_MS, config, what, call).await
+    call_with_timeout_ms(RESPONSE_TIMEOUT_MS, config, what, call).await
 }
 
-async fn limited_to<T>(
+async fn call_with_timeout_ms<T>(
     limit_ms: u64,
     config: &AgentConfig,
     what: &'static str,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, SessionError> {
-    match config.surroundings.clock.limit(config.timing.scale(limit_ms), call).await {
+    match config.surroundings.clock.timeout(config.timing.scale(limit_ms), call).await {
         Ok(answer) => Ok(answer?.into_inner()),
         Err(_) => Err(SessionError::Timeout(what)),
     }
@@ -123,8 +123,8 @@ async fn try_run(
     worker: &mut Worker,
     registered: impl FnOnce(),
 ) -> Result<Infallible, SessionError> {
-    let mut client =
-        DispatcherClient::new(config.managers.channel(Lane::Calls).await?).max_decoding_message_size(MESSAGE_MAX);
+    let mut client = DispatcherClient::new(config.managers.channel(ConnectionKind::Calls).await?)
+        .max_decoding_message_size(MESSAGE_MAX);
     // A node that cannot describe itself is still a node.
     let description = config.executor.describe(&config.data_path_addr).await.ok();
     let mut authority = config.authority.subscribe();
@@ -135,27 +135,27 @@ async fn try_run(
         session_id: String::new(),
         data_path_addr: config.data_path_addr.clone(),
         acknowledges: true,
-        disk_trouble: disk_trouble(config, worker.shared()),
+        disk_trouble: publish_disk_error(config, worker.shared()),
     };
-    let mut session = limited(config, "the registration", client.session(Request::new(request))).await?;
-    let first = config.surroundings.clock.limit(config.timing.scale(ANSWER_MS), session.message()).await;
+    let mut session = call_with_timeout(config, "the registration", client.session(Request::new(request))).await?;
+    let first = config.surroundings.clock.timeout(config.timing.scale(RESPONSE_TIMEOUT_MS), session.message()).await;
     let first = first.map_err(|_| SessionError::Timeout("the registration"))??.ok_or(SessionError::Ended)?;
     let session_id = first.session_id.clone();
     tracing::info!(session.id = session_id, "registered with the leader");
-    worker.follow(&first);
+    worker.apply_session_message(&first);
     config.session.send_replace(Some(first));
     registered();
     let shared = worker.shared().clone();
     shared.reporter.send_all_again();
     let request = AssignmentsRequest { session_id: session_id.clone() };
-    let mut assignments = limited(config, "the request for assignments", client.assignments(request)).await?;
+    let mut assignments = call_with_timeout(config, "the request for assignments", client.assignments(request)).await?;
     let meter = Meter::new(config.executor.clone(), worker.local().clone(), config.surroundings.clock.clone());
     let beating = heartbeat(config, client.clone(), session_id.clone(), meter, (&shared, worker.local().clone()));
-    let telling = tell_usage(config, client.clone(), &session_id, worker.local().clone());
-    let reporting = report(config, client.clone(), session_id.clone(), &shared.reporter);
+    let telling = report_usage(config, client.clone(), &session_id, worker.local().clone());
+    let reporting = report_statuses(config, client.clone(), session_id.clone(), &shared.reporter);
     let acknowledging = acknowledge(config, client.clone(), &session_id, shared.carried.clone());
     let describing = watch_description(config, description);
-    let (tunnels, output) = (watch::Sender::new(()), config.managers.channel(Lane::Output).await?);
+    let (tunnels, output) = (watch::Sender::new(()), config.managers.channel(ConnectionKind::Output).await?);
     let publishing = publisher::run(config, output, worker.local().clone(), tunnels.clone());
     let moving = watch_managers(&*config.managers, &config.surroundings, &session_id, &tunnels);
     tokio::pin!(beating, telling, reporting, acknowledging, describing, publishing, moving);
@@ -170,23 +170,23 @@ async fn try_run(
             // Cancel safe: it only waits. The sender is in `config`.
             _ = authority.changed() => return Err(SessionError::Described),
             () = &mut publishing => return Err(SessionError::Ended),
-            message = next(&mut session) => {
+            message = next_message(&mut session) => {
                 let message = message?;
-                worker.follow(&message);
+                worker.apply_session_message(&message);
                 config.session.send_replace(Some(message));
             }
-            message = next(&mut assignments) => worker.apply(&session_id, message?.message.into())?,
+            message = next_message(&mut assignments) => worker.apply(&session_id, message?.message.into())?,
         }
     }
 }
 
 /// Cancel-safe: polling a stream takes nothing unless it returns it.
-async fn next<T>(stream: &mut Streaming<T>) -> Result<T, SessionError> {
+async fn next_message<T>(stream: &mut Streaming<T>) -> Result<T, SessionError> {
     stream.message().await?.ok_or(SessionError::Ended)
 }
 
-fn disk_trouble(config: &AgentConfig, shared: &Shared) -> String {
-    let trouble = shared.disk.trouble(config.surroundings.clock.instant(), config.timing).unwrap_or_default();
+fn publish_disk_error(config: &AgentConfig, shared: &Shared) -> String {
+    let trouble = shared.disk.check_health(config.surroundings.clock.instant(), config.timing).unwrap_or_default();
     config.disk_trouble.send_replace(trouble.clone());
     trouble
 }
@@ -202,10 +202,10 @@ async fn heartbeat(
     let mut measured = Vec::new();
     loop {
         let usage = meter.read(&measured).await;
-        let reading = config.surroundings.clock.limit(REPORT_PATIENCE, config.executor.network_report());
+        let reading = config.surroundings.clock.timeout(NETWORK_REPORT_TIMEOUT, config.executor.network_report());
         let network_report = reading.await.ok();
         let (session_id, busy_quarters) = (session_id.clone(), config.executor.busy_quarters());
-        let disk_trouble = disk_trouble(config, shared);
+        let disk_trouble = publish_disk_error(config, shared);
         let restart_pending = config.executor.upgrader().is_some_and(|upgrader| upgrader.is_restart_pending());
         let request = HeartbeatRequest {
             session_id,
@@ -217,7 +217,7 @@ async fn heartbeat(
             restart_pending,
         };
         let sent = shared.lease.moment();
-        match limited(config, "a heartbeat", client.heartbeat(request)).await {
+        match call_with_timeout(config, "a heartbeat", client.heartbeat(request)).await {
             Ok(answer) => {
                 measured = answer.measured_tasks;
                 let until_ns = shared.lease.renew(sent);
@@ -226,8 +226,8 @@ async fn heartbeat(
                 }
                 let mut period = Duration::from_nanos(answer.period_ns.unsigned_abs()).max(HEARTBEAT_MIN);
                 while !period.is_zero() {
-                    let pause = period.min(shared.lease.period());
-                    let has_news = clock.limit(pause, config.executor.network_news()).await.is_ok();
+                    let pause = period.min(shared.lease.renewal_interval());
+                    let has_news = clock.timeout(pause, config.executor.network_news()).await.is_ok();
                     // A task that depends on it may have come meanwhile.
                     period = if has_news || local.has_single() { Duration::ZERO } else { period - pause };
                 }
@@ -239,7 +239,7 @@ async fn heartbeat(
 
 /// Reports the resource usage of local tasks to the leader while a client watches it. A failure does not end the
 /// session: the client sees that the data is missing.
-async fn tell_usage(
+async fn report_usage(
     config: &AgentConfig,
     mut client: DispatcherClient<Channel>,
     session_id: &str,
@@ -251,13 +251,13 @@ async fn tell_usage(
         // The sender is in `config`.
         let _ = session.wait_for(is_looked_at).await;
         let mut meter = Meter::new(config.executor.clone(), local.clone(), clock.clone());
-        for pause in usage_pauses() {
+        for pause in usage_sample_intervals() {
             if !is_looked_at(&session.borrow()) {
                 break;
             }
             let tasks: Vec<String> = local.all().iter().map(|task| task.id.to_string()).collect();
             let request = TellUsageRequest { session_id: session_id.to_owned(), usage: meter.read(&tasks).await };
-            if let Err(error) = limited(config, "a usage report", client.tell_usage(request)).await {
+            if let Err(error) = call_with_timeout(config, "a usage report", client.tell_usage(request)).await {
                 tracing::debug!(%error, "cannot report task resource usage");
             }
             clock.sleep(pause).await;
@@ -266,18 +266,18 @@ async fn tell_usage(
 }
 
 /// Notifies the leader that this agent is restarting, so that the node keeps its tasks during an upgrade.
-pub(super) async fn say_returning(config: &AgentConfig) {
+pub(super) async fn announce_restart(config: &AgentConfig) {
     let Some(session_id) = config.session.borrow().as_ref().map(|session| session.session_id.clone()) else { return };
     let told = async {
-        let mut client = DispatcherClient::new(config.managers.channel(Lane::Calls).await?);
+        let mut client = DispatcherClient::new(config.managers.channel(ConnectionKind::Calls).await?);
         let farewell = HeartbeatRequest { session_id, returns: true, ..HeartbeatRequest::default() };
         client.heartbeat(farewell).await.map_err(SessionError::from)
     };
     // A leader that does not hear it waits less for this node.
-    let _ = config.surroundings.clock.limit(config.timing.scale(FAREWELL_MS), told).await;
+    let _ = config.surroundings.clock.timeout(config.timing.scale(LAST_HEARTBEAT_TIMEOUT_MS), told).await;
 }
 
-async fn report(
+async fn report_statuses(
     config: &AgentConfig,
     mut client: DispatcherClient<Channel>,
     session_id: String,
@@ -285,21 +285,23 @@ async fn report(
 ) -> SessionError {
     let clock = &config.surroundings.clock;
     loop {
-        let waiting = reporter.waiting();
+        let waiting = reporter.unacknowledged();
         if waiting.is_empty() {
             reporter.arrived.notified().await;
             continue;
         }
         let next = clock.instant() + REPORT_PAUSE;
         for reports in waiting.chunks(REPORT_MAX) {
-            let updates = reports.iter().map(written).collect();
+            let updates = reports.iter().map(to_status_update).collect();
             let request = UpdateTaskStatusRequest { session_id: session_id.clone(), updates };
-            match limited_to(COMMITTED_MS, config, "a report", client.update_task_status(request)).await {
-                Ok(_) => reporter.taken(reports),
+            match call_with_timeout_ms(COMMIT_TIMEOUT_MS, config, "a report", client.update_task_status(request)).await
+            {
+                Ok(_) => reporter.acknowledge(reports),
                 Err(error) => return error,
             }
         }
-        let _ = clock.limit(next.saturating_duration_since(clock.instant()), reporter.settled()).await;
+        let _ =
+            clock.timeout(next.saturating_duration_since(clock.instant()), reporter.wait_until_none_starting()).await;
     }
 }
 
@@ -308,14 +310,14 @@ async fn acknowledge(
     config: &AgentConfig,
     mut client: DispatcherClient<Channel>,
     session_id: &str,
-    mut carried: watch::Receiver<Carried>,
+    mut carried: watch::Receiver<DataPlaneStatus>,
 ) -> SessionError {
     let mut told = None;
     loop {
         let applied = carried.borrow_and_update().applied.clone();
         if let Some(set) = applied.filter(|set| set.session_id == session_id && told.as_ref() != Some(&set.name)) {
             let request = AppliedRequest { session_id: session_id.to_owned(), set: set.name.clone() };
-            match limited(config, "an acknowledgement of assignments", client.applied(request)).await {
+            match call_with_timeout(config, "an acknowledgement of assignments", client.applied(request)).await {
                 Ok(_) => told = Some(set.name),
                 // A leader of an earlier release does not ask for it.
                 Err(SessionError::Refused(status)) if status.code() == Code::Unimplemented => break,
@@ -329,7 +331,7 @@ async fn acknowledge(
     std::future::pending().await
 }
 
-fn written((id, status): &(TaskId, TaskStatus)) -> TaskStatusUpdate {
+fn to_status_update((id, status): &(TaskId, TaskStatus)) -> TaskStatusUpdate {
     TaskStatusUpdate { task_id: id.to_string(), status: Some(status.clone().into()) }
 }
 
@@ -337,12 +339,12 @@ fn written((id, status): &(TaskId, TaskStatus)) -> TaskStatusUpdate {
 /// container are not disconnected.
 async fn watch_managers(
     managers: &dyn ManagerLink,
-    Surroundings { clock, chance, .. }: &Surroundings,
+    AgentEnv { clock, chance, .. }: &AgentEnv,
     session_id: &str,
     tunnels: &watch::Sender<()>,
 ) -> SessionError {
     loop {
-        clock.sleep(MOVE.mul_f64(chance.within(0.5..1.5))).await;
+        clock.sleep(REBALANCE_INTERVAL.mul_f64(chance.within(0.5..1.5))).await;
         if tunnels.receiver_count() == 0 && managers.has_better(session_id).await {
             return SessionError::Moves;
         }
@@ -351,7 +353,7 @@ async fn watch_managers(
 
 async fn watch_description(config: &AgentConfig, registered: Option<NodeDescription>) -> SessionError {
     loop {
-        config.surroundings.clock.sleep(DESCRIBE).await;
+        config.surroundings.clock.sleep(DESCRIBE_INTERVAL).await;
         match config.executor.describe(&config.data_path_addr).await {
             Ok(now) if Some(&now) != registered.as_ref() => return SessionError::Described,
             Ok(_) => {}
@@ -369,14 +371,14 @@ mod tests {
 
     use super::*;
     use crate::agent::ConnectError;
-    use crate::env::{HandClock, SystemChance};
+    use crate::env::{ManualClock, SystemRng};
 
     /// There is always another.
     struct Better;
 
     #[async_trait]
     impl ManagerLink for Better {
-        async fn channel(&self, _: Lane) -> Result<Channel, ConnectError> {
+        async fn channel(&self, _: ConnectionKind) -> Result<Channel, ConnectError> {
             Err(ConnectError("nobody is there".into()))
         }
 
@@ -389,22 +391,22 @@ mod tests {
 
     #[test]
     fn a_removed_node_is_shut_out_but_not_one_whose_manager_was_demoted() {
-        assert!(SessionError::from(Status::permission_denied("removed")).is_shut_out());
+        assert!(SessionError::from(Status::permission_denied("removed")).is_forbidden());
         let demoted = crate::error::status(Code::PermissionDenied, ErrorKind::NotAManager, "demoted");
-        assert!(!SessionError::from(demoted).is_shut_out());
+        assert!(!SessionError::from(demoted).is_forbidden());
     }
 
     #[test]
     fn a_session_goes_over_to_another_manager_when_nobody_is_in_a_container() {
-        let (clock, tunnels) = (HandClock::at(0), watch::Sender::new(()));
-        let surroundings = Surroundings::simulated(Arc::new(clock.clone()), Arc::new(SystemChance));
+        let (clock, tunnels) = (ManualClock::starting_at(0), watch::Sender::new(()));
+        let surroundings = AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng));
         let mut moving = Box::pin(watch_managers(&Better, &surroundings, "session", &tunnels));
         assert!((&mut moving).now_or_never().is_none());
         let open = tunnels.subscribe();
-        clock.advance(MOVE * 2);
+        clock.advance(REBALANCE_INTERVAL * 2);
         assert!((&mut moving).now_or_never().is_none(), "somebody would be thrown out");
         drop(open);
-        clock.advance(MOVE * 2);
+        clock.advance(REBALANCE_INTERVAL * 2);
         assert!(matches!(moving.now_or_never(), Some(SessionError::Moves)));
     }
 }

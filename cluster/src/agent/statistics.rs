@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::worker::LocalTasks;
-use crate::env::Surroundings;
+use crate::env::AgentEnv;
 use crate::executor::{Executor, Usage};
 use crate::metrics::ServiceUsage;
 use crate::model::{Task, TaskId};
@@ -14,33 +14,29 @@ use crate::model::{Task, TaskId};
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// Samples usage periodically, if container metrics are enabled.
-pub(super) async fn run(
-    executor: Arc<dyn Executor>,
-    local: LocalTasks,
-    Surroundings { clock, measures, .. }: Surroundings,
-) {
+pub(super) async fn run(executor: Arc<dyn Executor>, local: LocalTasks, AgentEnv { clock, measures, .. }: AgentEnv) {
     if !measures.has_containers() {
         return;
     }
-    let mut tally = Tally::default();
+    let mut tally = UsageTotals::default();
     loop {
         let found = executor.usage(local.all()).await;
-        measures.set_containers(tally.count(&found));
+        measures.set_containers(tally.add_sample(&found));
         clock.sleep(PERIOD).await;
     }
 }
 
 /// Adds up what containers have used, so that a service's part does not shrink when one of them goes.
 #[derive(Debug, Default)]
-struct Tally {
+struct UsageTotals {
     /// `None` before the first sample.
     last: Option<BTreeMap<TaskId, Usage>>,
     services: BTreeMap<String, ServiceUsage>,
 }
 
-impl Tally {
+impl UsageTotals {
     /// What the services use, by name, with what was found of their containers now.
-    fn count(&mut self, found: &[(Arc<Task>, Usage)]) -> BTreeMap<String, ServiceUsage> {
+    fn add_sample(&mut self, found: &[(Arc<Task>, Usage)]) -> BTreeMap<String, ServiceUsage> {
         let last = self.last.take();
         let mut services: BTreeMap<String, ServiceUsage> = BTreeMap::new();
         for (task, usage) in found {
@@ -52,7 +48,7 @@ impl Tally {
                 ServiceUsage { containers: 0, used: Usage { memory_bytes: 0, ..used } }
             });
             service.containers += 1;
-            service.used = service.used.and(&usage.since(&before));
+            service.used = service.used.plus(&usage.since(&before));
         }
         self.last = Some(found.iter().map(|(task, usage)| (task.id.clone(), *usage)).collect());
         self.services = services;
@@ -73,9 +69,9 @@ mod tests {
 
     #[test]
     fn what_a_service_has_used_only_grows_while_its_containers_come_and_go() {
-        let mut tally = Tally::default();
+        let mut tally = UsageTotals::default();
         let mut look = |found: &[(Arc<Task>, Usage)]| {
-            let usage = tally.count(found).get("web").copied();
+            let usage = tally.add_sample(found).get("web").copied();
             usage.map(|usage| (usage.containers, usage.used.cpu_ns, usage.used.memory_bytes))
         };
         assert_eq!(look(&[found("a", 100, 7)]), Some((1, 0, 7)), "it ran before this agent");

@@ -1,6 +1,6 @@
 //! The task state machine: a pure function from desired state, current state and observed container to the next action.
 
-use crate::executor::Observed;
+use crate::executor::ContainerObservation;
 use crate::model::{ContainerStatus, PortStatus, Task, TaskState, TaskStatus};
 
 /// One step.
@@ -33,7 +33,7 @@ pub(crate) enum Action {
 const PAUSED: &str = "paused";
 
 /// Decides the next step of `task` (its status: what this node reached).
-pub(crate) fn step(task: &Task, observed: &Observed, network_ready: bool, now_ns: i64) -> Action {
+pub(crate) fn step(task: &Task, observed: &ContainerObservation, network_ready: bool, now_ns: i64) -> Action {
     let state = task.state();
     let (desired, is_paused) = (task.desired_state, task.status.message == PAUSED);
     let to = |state, message: &str, err: String| {
@@ -52,7 +52,7 @@ pub(crate) fn step(task: &Task, observed: &Observed, network_ready: bool, now_ns
     }
     match state {
         TaskState::Running | TaskState::Starting if observed.started && !observed.running => {
-            ended(task, observed, now_ns)
+            on_container_exit(task, observed, now_ns)
         }
         TaskState::Running if !observed.exists => {
             to(TaskState::Failed, "failed", "task: its container no longer exists".into())
@@ -92,7 +92,7 @@ pub(crate) fn step(task: &Task, observed: &Observed, network_ready: bool, now_ns
 }
 
 /// The end of a container that ended by itself.
-fn ended(task: &Task, observed: &Observed, now_ns: i64) -> Action {
+fn on_container_exit(task: &Task, observed: &ContainerObservation, now_ns: i64) -> Action {
     let code = observed.container.exit_code;
     let (state, message, err) = match (&observed.error, code) {
         (None, 0) => (TaskState::Complete, "finished", String::new()),
@@ -106,7 +106,7 @@ fn ended(task: &Task, observed: &Observed, now_ns: i64) -> Action {
 /// The status in a later state, with what is seen of the container; `None` if the state would not be later.
 pub(crate) fn advance(
     task: &Task,
-    observed: &Observed,
+    observed: &ContainerObservation,
     state: TaskState,
     message: &str,
     err: String,
@@ -126,7 +126,7 @@ pub(crate) fn advance(
 
 /// The status of a starting task, with its container once that runs: some clients wait only for that, not for the
 /// health check.
-pub(crate) fn starting_up(task: &Task, observed: &Observed) -> Option<TaskStatus> {
+pub(crate) fn starting_status(task: &Task, observed: &ContainerObservation) -> Option<TaskStatus> {
     let is_told = task.status.container.as_ref().is_some_and(|told| told.pid == observed.container.pid);
     let is_news = task.state() == TaskState::Starting && observed.running && !is_told;
     is_news.then(|| TaskStatus { container: Some(observed.container.clone()), ..task.status.clone() })
@@ -144,7 +144,7 @@ mod tests {
         task
     }
 
-    fn check(state: TaskState, desired: TaskState, observed: &Observed, expect: &str) {
+    fn check(state: TaskState, desired: TaskState, observed: &ContainerObservation, expect: &str) {
         let text = match step(&task(state, desired), observed, true, 1) {
             Action::Advance(status) => format!("{:?} {}", status.state, status.err).trim_end().to_owned(),
             other => format!("{other:?}"),
@@ -159,7 +159,13 @@ mod tests {
         let mut task = Task { desired_state: TaskState::Running, ..Task::default() };
         task.status.state = TaskState::Running;
         for paused in [true, false] {
-            let observed = Observed { exists: true, running: true, started: true, paused, ..Observed::default() };
+            let observed = ContainerObservation {
+                exists: true,
+                running: true,
+                started: true,
+                paused,
+                ..ContainerObservation::default()
+            };
             let Action::Advance(status) = step(&task, &observed, true, 0) else { panic!("nothing is reported") };
             assert_eq!((status.state, status.draining), (TaskState::Running, paused));
             task.status = status;
@@ -169,9 +175,9 @@ mod tests {
 
     #[test]
     fn a_task_goes_its_way() {
-        let nothing = Observed::default();
-        let made = Observed { exists: true, ..Observed::default() };
-        let up = Observed { running: true, started: true, ..made.clone() };
+        let nothing = ContainerObservation::default();
+        let made = ContainerObservation { exists: true, ..ContainerObservation::default() };
+        let up = ContainerObservation { running: true, started: true, ..made.clone() };
         check(TaskState::Assigned, RUNNING, &nothing, "Accepted");
         check(TaskState::Accepted, RUNNING, &nothing, "Preparing");
         check(TaskState::Preparing, RUNNING, &nothing, "Prepare");
@@ -179,7 +185,7 @@ mod tests {
         check(TaskState::Ready, RUNNING, &made, "Starting");
         check(TaskState::Starting, RUNNING, &made, "Start");
         check(TaskState::Starting, RUNNING, &up, "Running");
-        check(TaskState::Starting, RUNNING, &Observed { hooks_left: true, ..up.clone() }, "PostStart");
+        check(TaskState::Starting, RUNNING, &ContainerObservation { hooks_left: true, ..up.clone() }, "PostStart");
         check(RUNNING, RUNNING, &up, "Wait");
         check(RUNNING, TaskState::Shutdown, &up, "Stop { drain: true }");
         check(RUNNING, TaskState::Shutdown, &made, "Shutdown");
@@ -190,20 +196,25 @@ mod tests {
 
     #[test]
     fn it_ends_as_its_container_did() {
-        let mut gone = Observed { exists: true, started: true, ..Observed::default() };
+        let mut gone = ContainerObservation { exists: true, started: true, ..ContainerObservation::default() };
         check(RUNNING, RUNNING, &gone, "Complete");
         gone.container.exit_code = 3;
         check(RUNNING, RUNNING, &gone, "Failed task: non-zero exit (3)");
         check(TaskState::Starting, RUNNING, &gone, "Failed task: non-zero exit (3)");
         gone.error = Some("out of memory".into());
         check(RUNNING, RUNNING, &gone, "Failed task: non-zero exit (3): out of memory");
-        check(RUNNING, RUNNING, &Observed::default(), "Failed task: its container no longer exists");
+        check(RUNNING, RUNNING, &ContainerObservation::default(), "Failed task: its container no longer exists");
     }
 
     #[test]
     fn with_a_health_check_it_runs_once_healthy() {
-        let mut up =
-            Observed { exists: true, started: true, running: true, has_health_check: true, ..Observed::default() };
+        let mut up = ContainerObservation {
+            exists: true,
+            started: true,
+            running: true,
+            has_health_check: true,
+            ..ContainerObservation::default()
+        };
         check(TaskState::Starting, RUNNING, &up, "Wait");
         up.healthy = Some(true);
         check(TaskState::Starting, RUNNING, &up, "Running");
@@ -214,8 +225,8 @@ mod tests {
 
     #[test]
     fn it_is_made_and_started_only_on_a_node_that_carries_its_networks() {
-        let made = Observed { exists: true, ..Observed::default() };
-        let nothing = Observed::default();
+        let made = ContainerObservation { exists: true, ..ContainerObservation::default() };
+        let nothing = ContainerObservation::default();
         assert_eq!(step(&task(TaskState::Preparing, RUNNING), &nothing, false, 1), Action::WaitNetwork);
         assert_eq!(step(&task(TaskState::Ready, RUNNING), &made, false, 1), Action::WaitNetwork);
         assert_eq!(step(&task(TaskState::Starting, RUNNING), &made, false, 1), Action::WaitNetwork);
@@ -239,13 +250,13 @@ mod tests {
         #[test]
         fn a_state_never_goes_back(state in 0..11_usize, desired in 0..4_usize, bits in 0..32_u8, code in 0..2_i32) {
             let desired = [TaskState::Ready, RUNNING, TaskState::Shutdown, TaskState::Remove][desired];
-            let observed = Observed {
+            let observed = ContainerObservation {
                 exists: bits & 1 != 0,
                 running: bits & 2 != 0,
                 started: bits & 4 != 0,
                 healthy: (bits & 8 != 0).then_some(bits & 16 != 0),
                 container: ContainerStatus { exit_code: code, ..ContainerStatus::default() },
-                ..Observed::default()
+                ..ContainerObservation::default()
             };
             if let Action::Advance(next) = step(&task(STATES[state], desired), &observed, true, 1) {
                 prop_assert!(next.state > STATES[state]);

@@ -11,42 +11,42 @@ use tokio::sync::watch;
 use tracing::field::Empty;
 
 /// Prefix of the reason why an in-place update failed, when secrets or configs are the cause.
-const FILES: &str = "its files: ";
+const FILES_ERROR_PREFIX: &str = "its files: ";
 use super::disk::Disk;
 use super::drains::Drains;
 use super::lease::Lease;
-use super::network::Carried;
+use super::network::DataPlaneStatus;
 use super::reporter::Reporter;
-use super::secrets::{Blobs, Missing};
-use super::step::{Action, advance, starting_up, step};
+use super::secrets::{Blobs, MissingBlob};
+use super::step::{Action, advance, starting_status, step};
 use crate::env::Clock;
-use crate::executor::{Controller, ExecutorError, Observed};
+use crate::executor::{ContainerObservation, Controller, ExecutorError};
 use crate::model::{NOT_ADJUSTED, PREDEFINED_NETWORKS, PublishMode, Task, TaskState, TaskStatus, blob_references};
 use crate::traces::{TRACED, traced};
 
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 /// Longest time between two polls of a container, in case a change notification is missed.
-const LOOK: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An unhealthy task is stopped even if no manager takes the report that it will be.
-const REPORTED_MAX: Duration = Duration::from_secs(2);
+const DRAIN_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A shim that does not answer must not keep its task from being stopped.
-const TOLD_MAX: Duration = Duration::from_secs(2);
+const LEASE_UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An executor that claims a change which cannot be seen must not make this a busy loop.
-const BREATH: Duration = Duration::from_millis(10);
+const BUSY_LOOP_DELAY: Duration = Duration::from_millis(10);
 
 /// Status error of a single-instance task that was stopped because its lease expired.
-const ALONE: &str = "stopped: no manager was reachable, and another task may have taken its place";
+const LEASE_EXPIRED_MESSAGE: &str = "stopped: no manager was reachable, and another task may have taken its place";
 
 /// Status error of a task whose `post_start` hooks are still running. They have no timeout.
-const HELD_UP: &str = "its post_start hooks have not ended yet";
+const HOOKS_PENDING_MESSAGE: &str = "its post_start hooks have not ended yet";
 
 /// What the managers want of a task.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Wanted {
+pub(super) enum DesiredTask {
     /// As assigned.
     Assigned(Arc<Task>),
     /// No longer assigned: its container goes.
@@ -62,7 +62,7 @@ pub(super) struct Shared {
     /// Queues status reports for the leader.
     pub reporter: Reporter,
     /// Networks that are ready.
-    pub carried: watch::Receiver<Carried>,
+    pub carried: watch::Receiver<DataPlaneStatus>,
     /// Secrets and configs that are here.
     pub blobs: watch::Receiver<Blobs>,
     /// Tracks when a task stops receiving new connections.
@@ -74,7 +74,7 @@ pub(super) struct Shared {
 /// The manager of one task.
 pub(super) struct TaskManager {
     task: Task,
-    wanted: watch::Receiver<Wanted>,
+    wanted: watch::Receiver<DesiredTask>,
     controller: Arc<dyn Controller>,
     shared: Arc<Shared>,
     /// Secrets and configs that are here.
@@ -103,7 +103,7 @@ impl TaskManager {
     /// For `task`, of which the status is what this node reached before, or what the managers know.
     pub(super) fn new(
         task: Task,
-        wanted: watch::Receiver<Wanted>,
+        wanted: watch::Receiver<DesiredTask>,
         controller: Arc<dyn Controller>,
         shared: Arc<Shared>,
     ) -> Self {
@@ -132,17 +132,17 @@ impl TaskManager {
         loop {
             let wanted = self.wanted.borrow_and_update().clone();
             match wanted {
-                Wanted::Removed => return self.remove().await,
-                Wanted::Assigned(task) => self.adopt(&task),
+                DesiredTask::Removed => return self.remove().await,
+                DesiredTask::Assigned(task) => self.apply_assignment(&task),
             }
-            if !self.act().await {
+            if !self.run_step().await {
                 return;
             }
         }
     }
 
     /// Takes everything but the status from the assignment; of the two statuses, the later state wins.
-    fn adopt(&mut self, wanted: &Task) {
+    fn apply_assignment(&mut self, wanted: &Task) {
         let own = self.task.status.clone();
         let differs = self.task.spec != wanted.spec || self.task.endpoint != wanted.endpoint;
         let changed = differs || self.task.desired_state != wanted.desired_state;
@@ -170,21 +170,21 @@ impl TaskManager {
     }
 
     /// One step; false when the agent ends.
-    async fn act(&mut self) -> bool {
+    async fn run_step(&mut self) -> bool {
         // Before it was prepared there is nothing to see.
         let observed = if self.state() < TaskState::Preparing && self.task.is_wanted() {
-            Ok(Observed::default())
+            Ok(ContainerObservation::default())
         } else {
             self.controller.observe().await
         };
         let observed = match observed {
             Ok(observed) => observed,
-            Err(error) => return self.pause("cannot inspect the container", &error).await,
+            Err(error) => return self.back_off("cannot inspect the container", &error).await,
         };
         if observed.exists && self.task.is_wanted() && !self.adjusted {
-            self.adjust().await;
+            self.update_container().await;
         }
-        if let Some(status) = starting_up(&self.task, &observed) {
+        if let Some(status) = starting_status(&self.task, &observed) {
             self.task.status = status.clone();
             self.shared.reporter.report(&self.task.id, status);
         }
@@ -198,9 +198,9 @@ impl TaskManager {
         match action {
             Action::Advance(mut status) => {
                 if is_alone {
-                    ALONE.clone_into(&mut status.err);
+                    LEASE_EXPIRED_MESSAGE.clone_into(&mut status.err);
                 }
-                self.reach(status);
+                self.set_status(status);
                 true
             }
             Action::Prepare => self.prepare(&observed).await,
@@ -211,17 +211,21 @@ impl TaskManager {
                 self.stop(drain).await
             }
             Action::StopUnhealthy => self.stop_unhealthy(&observed).await,
-            Action::Wait if observed.running => match self.refresh().await {
+            Action::Wait if observed.running => match self.refresh_secrets().await {
                 Ok(()) => {
-                    self.hand_on_lease().await;
+                    self.forward_lease().await;
                     self.wait(true).await
                 }
                 Err(error) => {
                     // Forget the versions, so that the next ones are delivered whichever they are, which clears this
                     // error.
                     self.given = None;
-                    self.hand_on_lease().await;
-                    self.pause("secrets and configs cannot be changed", &format!("{NOT_ADJUSTED}{FILES}{error}")).await
+                    self.forward_lease().await;
+                    self.back_off(
+                        "secrets and configs cannot be changed",
+                        &format!("{NOT_ADJUSTED}{FILES_ERROR_PREFIX}{error}"),
+                    )
+                    .await
                 }
             },
             Action::Wait => self.wait(true).await,
@@ -235,7 +239,7 @@ impl TaskManager {
 
     /// Removes a container that was never started: it has no output, and a prune would take it for one that is about to
     /// start. One that is not observed may still be being created.
-    async fn remove_unused(&self, observed: &Observed) {
+    async fn remove_unused(&self, observed: &ContainerObservation) {
         let is_used = self.task.has_started() || observed.started || observed.error.is_some();
         if !is_used && let Err(error) = self.controller.remove().await {
             tracing::warn!(%error, "cannot remove the unused container; it stays until its task is removed");
@@ -244,17 +248,17 @@ impl TaskManager {
 
     /// How long it may run while no leader answers; `None`: for ever.
     fn lease_left(&self) -> Option<Duration> {
-        self.task.spec.single.then(|| self.shared.lease.left())
+        self.task.spec.single.then(|| self.shared.lease.remaining())
     }
 
     /// Forwards the remaining lease time to the container's shim: if this agent dies, nothing else would stop it.
-    async fn hand_on_lease(&mut self) {
+    async fn forward_lease(&mut self) {
         let renewals = *self.renewals.borrow_and_update();
         if self.lease_left().is_none_or(|left| left.is_zero()) || self.leased == Some(renewals) {
             return;
         }
-        let telling = self.controller.lease(self.shared.lease.left_without_agent());
-        let told = self.shared.clock.limit(TOLD_MAX, telling).await;
+        let telling = self.controller.lease(self.shared.lease.remaining_without_agent());
+        let told = self.shared.clock.timeout(LEASE_UPDATE_TIMEOUT, telling).await;
         match told.unwrap_or_else(|_| Err(ExecutorError::Temporary("its shim does not answer".to_owned()))) {
             Ok(()) => {
                 self.leased = Some(renewals);
@@ -278,10 +282,10 @@ impl TaskManager {
         let mut renewals = self.renewals.clone();
         let renewing = async {
             while self.task.spec.single && !self.is_let_go && renewals.changed().await.is_ok() {
-                if !self.shared.lease.left().is_zero() {
-                    let telling = self.controller.lease(self.shared.lease.left_without_agent());
+                if !self.shared.lease.remaining().is_zero() {
+                    let telling = self.controller.lease(self.shared.lease.remaining_without_agent());
                     // One that does not hear of it stops earlier, which is safe.
-                    let _ = self.shared.clock.limit(TOLD_MAX, telling).await;
+                    let _ = self.shared.clock.timeout(LEASE_UPDATE_TIMEOUT, telling).await;
                 }
             }
             std::future::pending::<std::convert::Infallible>().await
@@ -294,34 +298,34 @@ impl TaskManager {
     }
 
     /// Updates the container in place. A failure does not stop it: it is reported, and retried at the next poll.
-    async fn adjust(&mut self) {
+    async fn update_container(&mut self) {
         self.adjusted_early = !self.network_ready();
         match self.controller.adjust(&self.task).await {
             Ok(()) => {
                 self.adjusted = true;
                 if self.task.status.err.starts_with(NOT_ADJUSTED) {
-                    self.tell(String::new());
+                    self.report_error(String::new());
                 }
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot update the container in place");
-                self.tell(format!("{NOT_ADJUSTED}{error}"));
+                self.report_error(format!("{NOT_ADJUSTED}{error}"));
             }
         }
     }
 
     /// Goes on to a later state, with what is seen of the container.
-    fn advance(&mut self, seen: &Observed, state: TaskState, message: &str, err: String) {
+    fn advance(&mut self, seen: &ContainerObservation, state: TaskState, message: &str, err: String) {
         if let Some(status) = advance(&self.task, seen, state, message, err, self.shared.clock.now_ns()) {
-            self.reach(status);
+            self.set_status(status);
         }
     }
 
-    fn reach(&mut self, status: TaskStatus) {
+    fn set_status(&mut self, status: TaskStatus) {
         let state = status.state;
         tracing::info!(state = ?state, err = status.err, "task");
         if self.state() < TaskState::Running && matches!(state, TaskState::Rejected | TaskState::Failed) {
-            self.shared.disk.doubt();
+            self.shared.disk.request_probe();
         }
         self.retry = RETRY_MIN;
         self.task.status = status.clone();
@@ -333,70 +337,70 @@ impl TaskManager {
     }
 
     /// A pull may last: it is given up when the task is no longer wanted.
-    async fn prepare(&mut self, observed: &Observed) -> bool {
+    async fn prepare(&mut self, observed: &ContainerObservation) -> bool {
         let found = self.blobs.borrow_and_update().login(&self.task.spec.container);
         let registry_auth = match found {
             Ok(found) => found,
-            Err(missing) => return self.wait_blobs(&missing).await,
+            Err(missing) => return self.wait_for_secrets(&missing).await,
         };
         let controller = self.controller.clone();
         let span = tracing::info_span!(target: TRACED, "prepare", error = Empty);
         let outcome = tokio::select! {
             outcome = traced(span, controller.prepare(&registry_auth)) => outcome,
-            unwanted = until_unwanted(&mut self.wanted) => return unwanted,
+            unwanted = wait_for_stop_request(&mut self.wanted) => return unwanted,
         };
         if outcome.is_ok() {
             let seen = self.controller.observe().await.unwrap_or_else(|_| observed.clone());
             self.advance(&seen, TaskState::Ready, "prepared", String::new());
             return true;
         }
-        self.after(outcome, observed).await
+        self.handle_outcome(outcome, observed).await
     }
 
     /// The container is handed its secrets and configs, which are nowhere but in the memory of this node.
-    async fn start(&mut self, observed: &Observed) -> bool {
-        let found = self.blobs.borrow_and_update().of(&self.task.spec.container);
+    async fn start(&mut self, observed: &ContainerObservation) -> bool {
+        let found = self.blobs.borrow_and_update().for_container(&self.task.spec.container);
         let blobs = match found {
             Ok(found) => found,
-            Err(missing) => return self.wait_blobs(&missing).await,
+            Err(missing) => return self.wait_for_secrets(&missing).await,
         };
-        let lease = self.lease_left().map(|_| self.shared.lease.left_without_agent());
+        let lease = self.lease_left().map(|_| self.shared.lease.remaining_without_agent());
         let span = tracing::info_span!(target: TRACED, "start", error = Empty);
         let outcome = traced(span, self.controller.start(&blobs, lease)).await;
         if std::mem::replace(&mut self.was_started, true) {
-            self.shared.clock.sleep(BREATH).await;
+            self.shared.clock.sleep(BUSY_LOOP_DELAY).await;
         }
-        self.after(outcome, observed).await
+        self.handle_outcome(outcome, observed).await
     }
 
     /// The task has failed where one of its hooks has. They are given up when it is no longer wanted, or may run no longer.
-    async fn post_start(&mut self, observed: &Observed) -> bool {
+    async fn post_start(&mut self, observed: &ContainerObservation) -> bool {
         let controller = self.controller.clone();
         let span = tracing::info_span!(target: TRACED, "post_start", error = Empty);
         let mut hooks = pin!(traced(span, controller.post_start()));
-        let (mut patience, mut is_held_up) = (self.shared.clock.sleep(LOOK), false);
+        let (mut patience, mut is_held_up) = (self.shared.clock.sleep(POLL_INTERVAL), false);
         let outcome = loop {
             let has_lease = self.lease_left().is_some_and(|left| !left.is_zero());
             tokio::select! {
                 outcome = &mut hooks => break outcome,
                 () = &mut patience, if !is_held_up => {
                     is_held_up = true;
-                    self.tell(HELD_UP.to_owned());
+                    self.report_error(HOOKS_PENDING_MESSAGE.to_owned());
                 }
-                unwanted = until_unwanted(&mut self.wanted) => return unwanted,
-                () = self.shared.lease.over(), if has_lease => return true,
+                unwanted = wait_for_stop_request(&mut self.wanted) => return unwanted,
+                () = self.shared.lease.expired(), if has_lease => return true,
                 renewed = self.renewals.changed(), if has_lease => match renewed {
-                    Ok(()) => self.hand_on_lease().await,
+                    Ok(()) => self.forward_lease().await,
                     Err(_) => return false,
                 },
             }
         };
         if is_held_up {
-            self.tell(String::new());
+            self.report_error(String::new());
         }
         match outcome {
             Ok(()) => true,
-            Err(error) if error.is_retryable() => self.pause("trying again", &error).await,
+            Err(error) if error.is_retryable() => self.back_off("trying again", &error).await,
             // A container that has ended by itself says how that was.
             Err(_) if self.controller.observe().await.is_ok_and(|seen| !seen.running) => true,
             Err(error) => self.stop_failed(observed, "starting", error.to_string()).await,
@@ -404,8 +408,8 @@ impl TaskManager {
     }
 
     /// Waits for a missing secret or config, which was assigned with the task and will arrive.
-    async fn wait_blobs(&mut self, missing: &Missing) -> bool {
-        self.tell(missing.to_string());
+    async fn wait_for_secrets(&mut self, missing: &MissingBlob) -> bool {
+        self.report_error(missing.to_string());
         tokio::select! {
             changed = self.wanted.changed() => changed.is_ok(),
             changed = self.blobs.changed() => changed.is_ok(),
@@ -418,28 +422,34 @@ impl TaskManager {
     }
 
     /// Hands the running container what is new of its secrets and configs, where its service wants that.
-    async fn refresh(&mut self) -> Result<(), ExecutorError> {
+    async fn refresh_secrets(&mut self) -> Result<(), ExecutorError> {
         if !self.has_files() {
             return Ok(());
         }
         // What is not here yet comes, and wakes the task.
-        let Ok(blobs) = self.blobs.borrow_and_update().of(&self.task.spec.container) else { return Ok(()) };
+        let Ok(blobs) = self.blobs.borrow_and_update().for_container(&self.task.spec.container) else { return Ok(()) };
         let numbers: Vec<u64> = blobs.iter().map(|blob| blob.number).collect();
         if self.given.as_ref() != Some(&numbers) {
             self.controller.refresh(&blobs).await?;
             self.given = Some(numbers);
-            if self.task.status.err.strip_prefix(NOT_ADJUSTED).is_none_or(|reason| reason.starts_with(FILES)) {
-                self.tell(String::new());
+            if self
+                .task
+                .status
+                .err
+                .strip_prefix(NOT_ADJUSTED)
+                .is_none_or(|reason| reason.starts_with(FILES_ERROR_PREFIX))
+            {
+                self.report_error(String::new());
             }
         }
         Ok(())
     }
 
     /// Goes on after success, ends the task after a fatal failure, and tries again after another.
-    async fn after(&mut self, outcome: Result<(), ExecutorError>, observed: &Observed) -> bool {
+    async fn handle_outcome(&mut self, outcome: Result<(), ExecutorError>, observed: &ContainerObservation) -> bool {
         match outcome {
             Ok(()) => true,
-            Err(error) if error.is_retryable() => self.pause("trying again", &error).await,
+            Err(error) if error.is_retryable() => self.back_off("trying again", &error).await,
             Err(error) => {
                 let (state, message) = if self.state() < TaskState::Starting {
                     (TaskState::Rejected, "preparing")
@@ -453,12 +463,12 @@ impl TaskManager {
     }
 
     /// Reports the error and waits with exponential backoff.
-    async fn pause(&mut self, what: &str, error: &(impl Display + Sync)) -> bool {
+    async fn back_off(&mut self, what: &str, error: &(impl Display + Sync)) -> bool {
         tracing::warn!(%error, what, "task");
         if self.state() < TaskState::Running {
-            self.shared.disk.doubt();
+            self.shared.disk.request_probe();
         }
-        self.tell(error.to_string());
+        self.report_error(error.to_string());
         let pause = self.retry;
         self.retry = (self.retry * 2).min(RETRY_MAX);
         let lease_left = self.lease_left().filter(|left| !left.is_zero());
@@ -471,7 +481,7 @@ impl TaskManager {
     }
 
     /// Reports why the task makes no progress.
-    fn tell(&mut self, reason: String) {
+    fn report_error(&mut self, reason: String) {
         if self.task.status.err != reason {
             self.task.status.err = reason;
             self.shared.reporter.report(&self.task.id, self.task.status.clone());
@@ -484,10 +494,10 @@ impl TaskManager {
         }
         match self.shut_down().await {
             Ok(()) => {
-                self.shared.clock.sleep(BREATH).await;
+                self.shared.clock.sleep(BUSY_LOOP_DELAY).await;
                 true
             }
-            Err(error) => self.pause("the container does not stop", &error).await,
+            Err(error) => self.back_off("the container does not stop", &error).await,
         }
     }
 
@@ -506,9 +516,9 @@ impl TaskManager {
         !is_hosts && self.task.endpoint.ports.iter().any(|port| port.publish_mode == PublishMode::Host)
     }
 
-    async fn stop_unhealthy(&mut self, observed: &Observed) -> bool {
+    async fn stop_unhealthy(&mut self, observed: &ContainerObservation) -> bool {
         if self.state() == TaskState::Running && self.on_overlay() {
-            self.drain_first().await;
+            self.announce_drain().await;
         }
         let separator = if observed.health_output.is_empty() { "" } else { ": " };
         self.stop_failed(
@@ -520,9 +530,9 @@ impl TaskManager {
     }
 
     /// Stops the container before reporting failure, so that no replacement starts while it still runs.
-    async fn stop_failed(&mut self, observed: &Observed, message: &str, err: String) -> bool {
+    async fn stop_failed(&mut self, observed: &ContainerObservation, message: &str, err: String) -> bool {
         if let Err(error) = self.shut_down().await {
-            return self.pause("the container does not stop", &error).await;
+            return self.back_off("the container does not stop", &error).await;
         }
         let seen = self.controller.observe().await.unwrap_or_else(|_| observed.clone());
         self.advance(&seen, TaskState::Failed, message, err);
@@ -531,18 +541,18 @@ impl TaskManager {
 
     /// Only this node knows that the task must stop: reports it as draining, and lets it serve until the other nodes
     /// know.
-    async fn drain_first(&mut self) {
+    async fn announce_drain(&mut self) {
         if self.task.status.draining {
             return;
         }
         self.task.status.draining = true;
         self.shared.disk.put_task(&self.task);
         self.shared.reporter.report(&self.task.id, self.task.status.clone());
-        let told = self.shared.reporter.delivered(&self.task.id);
-        if self.shared.clock.limit(REPORTED_MAX, told).await.is_err() {
+        let told = self.shared.reporter.wait_until_acknowledged(&self.task.id);
+        if self.shared.clock.timeout(DRAIN_REPORT_TIMEOUT, told).await.is_err() {
             tracing::debug!("stopping the task before a manager has acknowledged that it drains");
         }
-        self.shared.drains.until_passed_over(&self.task.id).await;
+        self.shared.drains.wait_until_unrouted(&self.task.id).await;
     }
 
     /// New connections go elsewhere first, then those that it has may end.
@@ -554,10 +564,10 @@ impl TaskManager {
                          stops");
         }
         if self.on_overlay() {
-            self.shared.drains.until_passed_over(&self.task.id).await;
+            self.shared.drains.wait_until_unrouted(&self.task.id).await;
         }
         let longest = Duration::from_nanos(self.task.spec.drain_ns().unsigned_abs());
-        self.shared.drains.until_done(self.controller.as_ref(), longest).await;
+        self.shared.drains.wait_for_connections(self.controller.as_ref(), longest).await;
     }
 
     async fn wait(&mut self, for_container: bool) -> bool {
@@ -571,16 +581,16 @@ impl TaskManager {
         let has_files = for_container && self.has_files();
         let has_lease = for_container && self.lease_left().is_some_and(|left| !left.is_zero());
         tokio::select! {
-            () = self.shared.lease.over(), if has_lease => true,
+            () = self.shared.lease.expired(), if has_lease => true,
             renewed = self.renewals.changed(), if has_lease => renewed.is_ok(),
             changed = self.wanted.changed() => changed.is_ok(),
             changed = self.blobs.changed(), if has_files => changed.is_ok(),
             Ok(()) = carried.changed(), if for_container && self.adjusted_early => true,
             () = controller.changed(), if for_container => {
-                self.shared.clock.sleep(BREATH).await;
+                self.shared.clock.sleep(BUSY_LOOP_DELAY).await;
                 true
             }
-            () = self.shared.clock.sleep(LOOK), if for_container => true,
+            () = self.shared.clock.sleep(POLL_INTERVAL), if for_container => true,
         }
     }
 
@@ -596,7 +606,7 @@ impl TaskManager {
             own.or(carried.trouble.as_ref()).cloned()
         };
         if let Some(reason) = trouble {
-            self.tell(reason);
+            self.report_error(reason);
         }
         tokio::select! {
             changed = self.wanted.changed() => changed.is_ok(),
@@ -627,10 +637,10 @@ impl TaskManager {
 }
 
 /// Returns when the task is to stop (true), or the agent ends (false).
-async fn until_unwanted(wanted: &mut watch::Receiver<Wanted>) -> bool {
-    let unwanted = |wanted: &Wanted| match wanted {
-        Wanted::Removed => true,
-        Wanted::Assigned(task) => !task.is_wanted(),
+async fn wait_for_stop_request(wanted: &mut watch::Receiver<DesiredTask>) -> bool {
+    let unwanted = |wanted: &DesiredTask| match wanted {
+        DesiredTask::Removed => true,
+        DesiredTask::Assigned(task) => !task.is_wanted(),
     };
     wanted.wait_for(unwanted).await.is_ok()
 }

@@ -4,8 +4,8 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 
 use super::*;
-use crate::env::HandClock;
-use crate::executor::{CannotOpen, Opened};
+use crate::env::ManualClock;
+use crate::executor::{OpenedTunnel, TunnelOpenError};
 use crate::model::{AssignedBlob, LogLine, LogOptions, NetworkAttachment, PortConfig, TaskSpec, TunnelEnd};
 
 /// A container that runs until it is told to stop, ends well, and takes its time for it.
@@ -34,13 +34,13 @@ impl Slow {
 }
 
 /// What the tasks of a node share that has so much of its lease, and a task that may run only once.
-fn alone(hands: &HandClock, state: &std::path::Path, until_ns: i64) -> (Arc<Shared>, Task) {
+fn alone(hands: &ManualClock, state: &std::path::Path, until_ns: i64) -> (Arc<Shared>, Task) {
     let clock: Arc<dyn Clock> = Arc::new(hands.clone());
     let shared = Arc::new(Shared {
         disk: Disk::open(state, state).unwrap(),
         lease: Lease::resumed(clock.clone(), Duration::from_secs(16), Some(until_ns)),
         reporter: Reporter::default(),
-        carried: watch::channel(Carried::default()).1,
+        carried: watch::channel(DataPlaneStatus::default()).1,
         blobs: watch::channel(Blobs::default()).1,
         drains: Drains::new(None, Duration::ZERO, Duration::from_secs(2), clock.clone()),
         clock,
@@ -88,10 +88,10 @@ impl Controller for Slow {
         Ok(())
     }
 
-    async fn observe(&self) -> Result<Observed, ExecutorError> {
+    async fn observe(&self) -> Result<ContainerObservation, ExecutorError> {
         let (running, hooks_left) = (*self.running.borrow(), self.hook.borrow().is_some());
         let (exists, started) = (*self.exists.borrow(), *self.started.borrow());
-        Ok(Observed { exists, started, running, hooks_left, ..Observed::default() })
+        Ok(ContainerObservation { exists, started, running, hooks_left, ..ContainerObservation::default() })
     }
 
     async fn connections(&self) -> Result<usize, ExecutorError> {
@@ -118,8 +118,8 @@ impl Controller for Slow {
         Ok(())
     }
 
-    async fn open(&self, _: &TunnelEnd) -> Result<Opened, CannotOpen> {
-        Err(CannotOpen { message: "nobody listens there".into(), exit_code: 1 })
+    async fn open(&self, _: &TunnelEnd) -> Result<OpenedTunnel, TunnelOpenError> {
+        Err(TunnelOpenError { message: "nobody listens there".into(), exit_code: 1 })
     }
 
     fn logs(&self, _: &LogOptions) -> BoxStream<'static, Result<LogLine, ExecutorError>> {
@@ -130,39 +130,39 @@ impl Controller for Slow {
 #[tokio::test]
 async fn what_is_stopped_for_want_of_a_leader_has_not_ended_by_itself() {
     let state = tempfile::tempdir().unwrap();
-    let hands = HandClock::at(1_000_000_000_000);
+    let hands = ManualClock::starting_at(1_000_000_000_000);
     let (shared, task) = alone(&hands, state.path(), 0);
     let controller = Slow::new();
-    let (_managers, wanted) = watch::channel(Wanted::Assigned(Arc::new(task.clone())));
+    let (_managers, wanted) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
     let mut manager = TaskManager::new(task, wanted, controller.clone(), shared.clone());
 
-    let mut stopping = Box::pin(manager.act());
+    let mut stopping = Box::pin(manager.run_step());
     assert_eq!((&mut stopping).now_or_never(), None);
     shared.lease.renew(shared.lease.moment());
     assert_eq!((&mut stopping).now_or_never(), None);
     assert!(controller.leases.lock().unwrap().is_empty(), "it gets no more time");
     controller.may_end.send_replace(true);
     assert_eq!((&mut stopping).now_or_never(), None, "it takes breath");
-    hands.advance(BREATH);
+    hands.advance(BUSY_LOOP_DELAY);
     assert!(stopping.await);
-    assert!(manager.act().await);
-    assert_eq!((manager.state(), manager.task.status.err.as_str()), (TaskState::Shutdown, ALONE));
+    assert!(manager.run_step().await);
+    assert_eq!((manager.state(), manager.task.status.err.as_str()), (TaskState::Shutdown, LEASE_EXPIRED_MESSAGE));
 }
 
 #[tokio::test]
 async fn who_came_by_a_port_of_the_machine_may_end_what_he_has_begun() {
     let state = tempfile::tempdir().unwrap();
-    let hands = HandClock::at(1_000_000_000_000);
+    let hands = ManualClock::starting_at(1_000_000_000_000);
     let (shared, mut task) = alone(&hands, state.path(), i64::MAX);
     (task.spec.single, task.desired_state) = (false, TaskState::Shutdown);
     task.endpoint.ports = vec![PortConfig { publish_mode: PublishMode::Host, ..PortConfig::default() }];
     let controller = Slow::new();
     controller.clients.send_replace(1);
     controller.may_end.send_replace(true);
-    let (_managers, wanted) = watch::channel(Wanted::Assigned(Arc::new(task.clone())));
+    let (_managers, wanted) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
     let mut manager = TaskManager::new(task, wanted, controller.clone(), shared);
 
-    let mut stopping = Box::pin(manager.act());
+    let mut stopping = Box::pin(manager.run_step());
     assert_eq!((&mut stopping).now_or_never(), None);
     assert_eq!((*controller.is_open.borrow(), *controller.running.borrow()), (false, true));
     controller.clients.send_replace(0);
@@ -174,57 +174,57 @@ async fn who_came_by_a_port_of_the_machine_may_end_what_he_has_begun() {
 #[tokio::test]
 async fn a_hook_that_fails_ends_its_task_and_one_that_hangs_keeps_none() {
     let state = tempfile::tempdir().unwrap();
-    let hands = HandClock::at(1_000_000_000_000);
+    let hands = ManualClock::starting_at(1_000_000_000_000);
     let (shared, mut task) = alone(&hands, state.path(), i64::MAX);
     (task.spec.single, task.status.state) = (false, TaskState::Starting);
-    let managers = watch::Sender::new(Wanted::Assigned(Arc::new(task.clone())));
+    let managers = watch::Sender::new(DesiredTask::Assigned(Arc::new(task.clone())));
     let controller = Slow::new();
     controller.may_end.send_replace(true);
     let manager = || TaskManager::new(task.clone(), managers.subscribe(), controller.clone(), shared.clone());
 
     controller.hook.send_replace(Some(""));
     let mut hanging = manager();
-    let mut waiting = Box::pin(hanging.act());
+    let mut waiting = Box::pin(hanging.run_step());
     assert_eq!((&mut waiting).now_or_never(), None);
-    let said = || shared.reporter.waiting()[0].1.err.clone();
+    let said = || shared.reporter.unacknowledged()[0].1.err.clone();
     assert_eq!(said(), "");
-    hands.advance(LOOK);
-    assert_eq!(((&mut waiting).now_or_never(), said()), (None, HELD_UP.to_owned()));
-    managers.send_replace(Wanted::Removed);
+    hands.advance(POLL_INTERVAL);
+    assert_eq!(((&mut waiting).now_or_never(), said()), (None, HOOKS_PENDING_MESSAGE.to_owned()));
+    managers.send_replace(DesiredTask::Removed);
     assert!(waiting.await);
 
-    managers.send_replace(Wanted::Assigned(Arc::new(task.clone())));
+    managers.send_replace(DesiredTask::Assigned(Arc::new(task.clone())));
     controller.hook.send_replace(Some("the hook has failed"));
     let mut failing = manager();
-    assert!(failing.act().await && !*controller.running.borrow());
+    assert!(failing.run_step().await && !*controller.running.borrow());
     assert_eq!((failing.state(), failing.task.status.err.as_str()), (TaskState::Failed, "the hook has failed"));
 }
 
 #[tokio::test]
 async fn a_container_is_told_how_long_it_may_run_without_its_agent() {
     let state = tempfile::tempdir().unwrap();
-    let hands = HandClock::at(1_000_000_000_000);
+    let hands = ManualClock::starting_at(1_000_000_000_000);
     let (shared, task) = alone(&hands, state.path(), i64::MAX);
     let controller = Slow::new();
-    let (_managers, wanted) = watch::channel(Wanted::Assigned(Arc::new(task.clone())));
+    let (_managers, wanted) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
     let mut manager = TaskManager::new(task, wanted, controller.clone(), shared.clone());
     let told = || controller.leases.lock().unwrap().iter().map(Duration::as_secs).collect::<Vec<_>>();
     // A little longer than the agent would let it run.
-    assert_eq!((manager.act().now_or_never(), told()), (None, vec![18]));
-    assert_eq!((manager.act().now_or_never(), told()), (None, vec![18]), "there is nothing new");
-    let mut waiting = Box::pin(manager.act());
+    assert_eq!((manager.run_step().now_or_never(), told()), (None, vec![18]));
+    assert_eq!((manager.run_step().now_or_never(), told()), (None, vec![18]), "there is nothing new");
+    let mut waiting = Box::pin(manager.run_step());
     assert_eq!((&mut waiting).now_or_never(), None);
     let sent = shared.lease.moment();
     hands.advance(Duration::from_secs(1));
     shared.lease.renew(sent);
     assert!(waiting.await, "it looks again at once");
-    assert_eq!((manager.act().now_or_never(), told()), (None, vec![18, 17]));
+    assert_eq!((manager.run_step().now_or_never(), told()), (None, vec![18, 17]));
 }
 
 #[tokio::test]
 async fn a_container_that_was_never_started_goes_when_its_task_is_over() {
     let directory = tempfile::tempdir().unwrap();
-    let (shared, mut task) = alone(&HandClock::at(1_000_000_000_000), directory.path(), i64::MAX);
+    let (shared, mut task) = alone(&ManualClock::starting_at(1_000_000_000_000), directory.path(), i64::MAX);
     task.spec.single = false;
     for (state, desired, started, stays) in [
         (TaskState::Ready, TaskState::Ready, false, true),
@@ -236,9 +236,9 @@ async fn a_container_that_was_never_started_goes_when_its_task_is_over() {
         let controller = Slow::new();
         controller.running.send_replace(false);
         controller.started.send_replace(started);
-        let (_managers, wanted) = watch::channel(Wanted::Assigned(Arc::new(task.clone())));
+        let (_managers, wanted) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
         let mut manager = TaskManager::new(task.clone(), wanted, controller.clone(), shared.clone());
-        assert_eq!(manager.act().now_or_never(), None);
+        assert_eq!(manager.run_step().now_or_never(), None);
         assert_eq!(*controller.exists.borrow(), stays, "{state:?}, started: {started}");
     }
 }
@@ -246,21 +246,21 @@ async fn a_container_that_was_never_started_goes_when_its_task_is_over() {
 #[tokio::test]
 async fn a_new_agent_adjusts_a_container_once_more_when_it_knows_the_networks() {
     let state = tempfile::tempdir().unwrap();
-    let hands = HandClock::at(1_000_000_000_000);
+    let hands = ManualClock::starting_at(1_000_000_000_000);
     let (mut shared, mut task) = alone(&hands, state.path(), i64::MAX);
-    let carried = watch::Sender::new(Carried::default());
+    let carried = watch::Sender::new(DataPlaneStatus::default());
     Arc::get_mut(&mut shared).unwrap().carried = carried.subscribe();
     task.spec.single = false;
     task.networks = vec![NetworkAttachment { network_id: "mesh".into(), ..NetworkAttachment::default() }];
     let controller = Slow::new();
-    let (_managers, wanted) = watch::channel(Wanted::Assigned(Arc::new(task.clone())));
+    let (_managers, wanted) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
     let mut manager = TaskManager::new(task, wanted, controller.clone(), shared);
 
-    let mut waiting = Box::pin(manager.act());
+    let mut waiting = Box::pin(manager.run_step());
     assert_eq!((&mut waiting).now_or_never(), None);
-    carried.send_replace(Carried { networks: ["mesh".into()].into(), ..Carried::default() });
+    carried.send_replace(DataPlaneStatus { networks: ["mesh".into()].into(), ..DataPlaneStatus::default() });
     assert_eq!(waiting.now_or_never(), Some(true));
-    let steps: Vec<_> = (0..3).map(|_| manager.act().now_or_never()).collect();
+    let steps: Vec<_> = (0..3).map(|_| manager.run_step().now_or_never()).collect();
     assert_eq!(steps, [Some(true), None, None]);
     assert_eq!(*controller.adjustments.borrow(), 2);
 }
@@ -269,17 +269,17 @@ async fn a_new_agent_adjusts_a_container_once_more_when_it_knows_the_networks() 
 async fn a_client_that_stays_holds_a_task_as_long_as_its_service_says() {
     for (stop_drain_ns, seconds) in [(None, 5), (Some(8_000_000_000), 8)] {
         let state = tempfile::tempdir().unwrap();
-        let hands = HandClock::at(1_000_000_000_000);
+        let hands = ManualClock::starting_at(1_000_000_000_000);
         let (shared, mut task) = alone(&hands, state.path(), i64::MAX);
         (task.spec.single, task.spec.stop_drain_ns, task.desired_state) = (false, stop_drain_ns, TaskState::Shutdown);
         task.endpoint.ports = vec![PortConfig { publish_mode: PublishMode::Host, ..PortConfig::default() }];
         let controller = Slow::new();
         controller.clients.send_replace(1);
         controller.may_end.send_replace(true);
-        let (_managers, wanted) = watch::channel(Wanted::Assigned(Arc::new(task.clone())));
+        let (_managers, wanted) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
         let mut manager = TaskManager::new(task, wanted, controller.clone(), shared);
 
-        let mut stopping = Box::pin(manager.act());
+        let mut stopping = Box::pin(manager.run_step());
         for second in 0..=seconds {
             assert_eq!((&mut stopping).now_or_never(), None);
             assert_eq!(*controller.running.borrow(), second < seconds, "after {second} of {seconds} s");
@@ -291,15 +291,15 @@ async fn a_client_that_stays_holds_a_task_as_long_as_its_service_says() {
 #[tokio::test]
 async fn a_container_keeps_its_lease_while_its_clients_and_hooks_end() {
     let state = tempfile::tempdir().unwrap();
-    let hands = HandClock::at(1_000_000_000_000);
+    let hands = ManualClock::starting_at(1_000_000_000_000);
     let (shared, mut task) = alone(&hands, state.path(), i64::MAX);
     task.desired_state = TaskState::Shutdown;
     task.endpoint.ports = vec![PortConfig { publish_mode: PublishMode::Host, ..PortConfig::default() }];
     let controller = Slow::new();
-    let (_managers, wanted) = watch::channel(Wanted::Assigned(Arc::new(task.clone())));
+    let (_managers, wanted) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
     let mut manager = TaskManager::new(task, wanted, controller.clone(), shared.clone());
 
-    let mut stopping = Box::pin(manager.act());
+    let mut stopping = Box::pin(manager.run_step());
     for clients in [1, 1, 0, 0] {
         controller.clients.send_replace(clients);
         hands.advance(Duration::from_secs(1));

@@ -13,13 +13,13 @@ use crate::api::log_broker_client::LogBrokerClient;
 use crate::api::tunnel_part::Part;
 use crate::api::{TunnelFailed, TunnelOpened};
 use crate::env::Clock;
-use crate::executor::{CannotOpen, Controller, Executor, Opened};
+use crate::executor::{Controller, Executor, OpenedTunnel, TunnelOpenError};
 use crate::model::TunnelEnd;
-use crate::transport::Lane;
-use crate::tunnel::{self, DEPTH, part};
+use crate::transport::ConnectionKind;
+use crate::tunnel::{self, SEND_QUEUE_DEPTH, tunnel_message};
 
 /// How long a process has to read the remaining input of a disconnected client.
-const PATIENCE: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Opens what a tunnel leads to. `container` is `None` if the task is not here.
 ///
@@ -29,16 +29,16 @@ pub(super) async fn open(
     executor: &dyn Executor,
     container: Option<Arc<dyn Controller>>,
     end: Option<&TunnelEnd>,
-) -> Result<Opened, CannotOpen> {
+) -> Result<OpenedTunnel, TunnelOpenError> {
     match (container, end) {
-        (_, None) => Err(refusal("the node runs a release that cannot do this: upgrade it")),
+        (_, None) => Err(open_error("the node runs a release that cannot do this: upgrade it")),
         (_, Some(TunnelEnd::Examination { repair })) => {
-            let found = executor.examine_network(*repair).await.map_err(|error| refusal(&error.to_string()))?;
+            let found = executor.examine_network(*repair).await.map_err(|error| open_error(&error.to_string()))?;
             let stream = Box::new(tokio::io::join(std::io::Cursor::new(found), tokio::io::sink()));
-            Ok(Opened { stream, program: None, terminal: false, takes_input: false, warnings: Vec::new() })
+            Ok(OpenedTunnel { stream, program: None, terminal: false, takes_input: false, warnings: Vec::new() })
         }
         (Some(container), Some(end)) => container.open(end).await,
-        (None, _) => Err(refusal("the task is no longer on its node")),
+        (None, _) => Err(open_error("the task is no longer on its node")),
     }
 }
 
@@ -49,7 +49,7 @@ pub(super) async fn open(
 pub(super) async fn serve(
     managers: &dyn ManagerLink,
     clock: &dyn Clock,
-    opened: Result<Opened, CannotOpen>,
+    opened: Result<OpenedTunnel, TunnelOpenError>,
     id: String,
 ) -> Result<(), Status> {
     let first = match &opened {
@@ -58,19 +58,20 @@ pub(super) async fn serve(
             takes_input: opened.takes_input,
             warnings: opened.warnings.clone(),
         }),
-        Err(CannotOpen { message, exit_code }) => {
+        Err(TunnelOpenError { message, exit_code }) => {
             Part::Failed(TunnelFailed { message: message.clone(), exit_code: *exit_code })
         }
     };
-    let (sender, receiver) = mpsc::channel(DEPTH);
+    let (sender, receiver) = mpsc::channel(SEND_QUEUE_DEPTH);
     for first in [Part::Serves(id), first] {
         // There is room for both.
-        let _ = sender.try_send(part(first));
+        let _ = sender.try_send(tunnel_message(first));
     }
-    let channel = managers.channel(Lane::Alone).await.map_err(|error| Status::unavailable(error.to_string()))?;
+    let channel =
+        managers.channel(ConnectionKind::Alone).await.map_err(|error| Status::unavailable(error.to_string()))?;
     let answer = LogBrokerClient::new(channel).serve_tunnel(ReceiverStream::new(receiver)).await?;
     let mut parts = answer.into_inner();
-    let Ok(Opened { stream, program, .. }) = opened else {
+    let Ok(OpenedTunnel { stream, program, .. }) = opened else {
         drop(sender);
         // Closing the stream before the leader has read the error would drop the error.
         while parts.next().await.is_some_and(|part| part.is_ok()) {}
@@ -84,13 +85,13 @@ pub(super) async fn serve(
             }
         }
     };
-    let patience = async { clock.sleep(PATIENCE).await };
+    let patience = async { clock.sleep(DRAIN_TIMEOUT).await };
     if let Err(error) = tunnel::carry(stream, parts, sender, signalled, &Notify::new(), patience).await {
         tracing::debug!(%error, "the tunnel was cut");
     }
     Ok(())
 }
 
-fn refusal(message: &str) -> CannotOpen {
-    CannotOpen { message: message.to_owned(), exit_code: 1 }
+fn open_error(message: &str) -> TunnelOpenError {
+    TunnelOpenError { message: message.to_owned(), exit_code: 1 }
 }

@@ -15,11 +15,11 @@ use super::assigned::{Assigned, OutOfSequence};
 use super::disk::Disk;
 use super::drains::Drains;
 use super::lease::Lease;
-use super::network::{self, Carried, Set};
+use super::network::{self, AssignmentSetId, DataPlaneStatus};
 use super::reporter::Reporter;
 use super::secrets::Blobs;
 use super::statistics;
-use super::task::{Shared, TaskManager, Wanted};
+use super::task::{DesiredTask, Shared, TaskManager};
 use crate::api::SessionMessage;
 use crate::executor::{Executor, ExecutorError, NodeNetwork};
 use crate::model::{Batch, Change, DATA_PATH_PORT_DEFAULT, NetworkKey, NetworkTables, Task, TaskId};
@@ -67,7 +67,7 @@ impl LocalTasks {
 }
 
 struct Managed {
-    wanted: watch::Sender<Wanted>,
+    wanted: watch::Sender<DesiredTask>,
     task: AbortHandle,
 }
 
@@ -78,9 +78,9 @@ pub(super) struct Worker {
     managed: BTreeMap<TaskId, Managed>,
     running: JoinSet<()>,
     shared: Arc<Shared>,
-    network: watch::Sender<Option<network::Wanted>>,
+    network: watch::Sender<Option<network::DesiredNetwork>>,
     /// The set of assignments that is here.
-    set: Option<Set>,
+    set: Option<AssignmentSetId>,
     blobs: watch::Sender<Blobs>,
     local: LocalTasks,
     /// Removes containers of unknown tasks.
@@ -100,7 +100,7 @@ impl Worker {
         let disk = Disk::open(&config.state_dir, &config.run_dir)?;
         let tasks = disk.tasks()?;
         let tables = disk.tables()?;
-        let (carried, carried_receiver) = watch::channel(Carried::default());
+        let (carried, carried_receiver) = watch::channel(DataPlaneStatus::default());
         let network = watch::Sender::new(None);
         let blobs = watch::Sender::new(Blobs::default());
         let mut running = JoinSet::new();
@@ -112,7 +112,7 @@ impl Worker {
             stop.clone(),
         ));
         let local = LocalTasks::default();
-        let (clock, length) = (config.surroundings.clock.clone(), config.timing.single());
+        let (clock, length) = (config.surroundings.clock.clone(), config.timing.self_fence_timeout());
         let lease = Lease::resumed(clock, length, disk.lease()?);
         let shared = Arc::new(Shared {
             disk,
@@ -123,13 +123,13 @@ impl Worker {
             drains: Drains::new(
                 Some((config.managers.clone(), config.session.subscribe())),
                 config.drain,
-                config.timing.drained() + config.timing.quiet(),
+                config.timing.drain_timeout() + config.timing.keepalive_interval(),
                 config.surroundings.clock.clone(),
             ),
             clock: config.surroundings.clock.clone(),
         });
         let mut worker = Self {
-            assigned: Assigned::remembered(tasks, tables.clone().unwrap_or_default()),
+            assigned: Assigned::from_stored(tasks, tables.clone().unwrap_or_default()),
             managed: BTreeMap::new(),
             running,
             shared,
@@ -178,7 +178,7 @@ impl Worker {
     }
 
     /// Applies the cluster-wide network settings of a session message.
-    pub(super) fn follow(&mut self, message: &SessionMessage) {
+    pub(super) fn apply_session_message(&mut self, message: &SessionMessage) {
         let told = NetworkTables {
             data_path_port: if message.data_path_port == 0 { DATA_PATH_PORT_DEFAULT } else { message.data_path_port },
             keeps_source: message.keeps_source,
@@ -201,8 +201,8 @@ impl Worker {
     /// If it is an increment on another set than the one that is here.
     pub(super) fn apply(&mut self, session_id: &str, batch: Batch) -> Result<(), OutOfSequence> {
         let complete = batch.complete;
-        let set = Set { session_id: session_id.to_owned(), name: batch.results_in.clone() };
-        let networks_differ = complete || batch.changes.iter().any(Change::is_of_networks);
+        let set = AssignmentSetId { session_id: session_id.to_owned(), name: batch.results_in.clone() };
+        let networks_differ = complete || batch.changes.iter().any(Change::affects_networks);
         self.assigned.apply(batch)?;
         self.set = Some(set);
         // First what tasks that start wait for.
@@ -212,7 +212,7 @@ impl Worker {
         self.blobs.send_if_modified(|present| present.replace(self.assigned.blobs()));
         self.reconcile_tasks();
         if complete {
-            self.remove_strangers();
+            self.remove_orphans();
         }
         Ok(())
     }
@@ -233,7 +233,7 @@ impl Worker {
                 network
             }
         };
-        let wanted = network::Wanted { network, set: self.set.clone() };
+        let wanted = network::DesiredNetwork { network, set: self.set.clone() };
         self.network.send_if_modified(|present| {
             let is_news = present.as_ref() != Some(&wanted);
             *present = Some(wanted);
@@ -250,11 +250,11 @@ impl Worker {
         // Register tasks before their containers are created: a container of an unknown task is removed.
         self.local.set(Local { assigned: tasks.clone(), leaving });
         for (id, managed) in &self.managed {
-            let wanted = tasks.get(id).map_or(Wanted::Removed, |task| Wanted::Assigned(task.clone()));
+            let wanted = tasks.get(id).map_or(DesiredTask::Removed, |task| DesiredTask::Assigned(task.clone()));
             managed.wanted.send_if_modified(|present| {
                 // What is shared is equal without a look into it.
                 let differs = match (&*present, &wanted) {
-                    (Wanted::Assigned(old), Wanted::Assigned(new)) if Arc::ptr_eq(old, new) => false,
+                    (DesiredTask::Assigned(old), DesiredTask::Assigned(new)) if Arc::ptr_eq(old, new) => false,
                     _ => *present != wanted,
                 };
                 *present = wanted;
@@ -263,14 +263,14 @@ impl Worker {
         }
         for (id, task) in &tasks {
             if !self.managed.contains_key(id) {
-                self.manage(task.clone());
+                self.spawn_task_manager(task.clone());
             }
         }
     }
 
-    fn manage(&mut self, task: Arc<Task>) {
+    fn spawn_task_manager(&mut self, task: Arc<Task>) {
         self.shared.disk.put_task(&task);
-        let (wanted, receiver) = watch::channel(Wanted::Assigned(task.clone()));
+        let (wanted, receiver) = watch::channel(DesiredTask::Assigned(task.clone()));
         let controller = self.config.executor.controller(&task);
         let manager = TaskManager::new(Task::clone(&task), receiver, controller, self.shared.clone());
         let span = tracing::info_span!("task", task.id = %task.id, service.id = %task.service_id);
@@ -279,18 +279,18 @@ impl Worker {
     }
 
     /// Removes containers of tasks that are not assigned here, perhaps left from before this agent lost its state.
-    fn remove_strangers(&mut self) {
-        let cleaning = remove_strangers(self.config.clone(), self.local.clone(), self.stop.clone());
+    fn remove_orphans(&mut self) {
+        let cleaning = remove_orphans(self.config.clone(), self.local.clone(), self.stop.clone());
         if let Some(earlier) = self.cleaner.replace(self.running.spawn(cleaning)) {
             earlier.abort();
         }
     }
 }
 
-async fn remove_strangers(config: AgentConfig, local: LocalTasks, stop: CancellationToken) {
+async fn remove_orphans(config: AgentConfig, local: LocalTasks, stop: CancellationToken) {
     let mut pause = Duration::from_secs(1);
     while !stop.is_cancelled() {
-        match strangers(config.executor.as_ref(), &local).await {
+        match try_remove_orphans(config.executor.as_ref(), &local).await {
             Ok(()) => return,
             Err(error) => tracing::warn!(%error, "containers of unknown tasks could not be removed"),
         }
@@ -300,7 +300,7 @@ async fn remove_strangers(config: AgentConfig, local: LocalTasks, stop: Cancella
 }
 
 /// Tries all of them; the error of the last that could not be removed.
-async fn strangers(executor: &dyn Executor, local: &LocalTasks) -> Result<(), ExecutorError> {
+async fn try_remove_orphans(executor: &dyn Executor, local: &LocalTasks) -> Result<(), ExecutorError> {
     let mut outcome = Ok(());
     for id in executor.present_tasks().await? {
         // Looked up now: tasks come while others are being removed.
@@ -308,14 +308,14 @@ async fn strangers(executor: &dyn Executor, local: &LocalTasks) -> Result<(), Ex
             continue;
         }
         let span = tracing::info_span!("task", task.id = %id);
-        if let Err(error) = remove_stranger(executor, id).instrument(span).await {
+        if let Err(error) = remove_orphan(executor, id).instrument(span).await {
             outcome = Err(error);
         }
     }
     outcome
 }
 
-async fn remove_stranger(executor: &dyn Executor, id: TaskId) -> Result<(), ExecutorError> {
+async fn remove_orphan(executor: &dyn Executor, id: TaskId) -> Result<(), ExecutorError> {
     tracing::info!("removing the container of a task that is not assigned");
     let controller = executor.controller(&Arc::new(Task { id, ..Task::default() }));
     controller.shutdown().await?;

@@ -16,21 +16,21 @@ use crate::store::{NodeGroup, ServiceGroup, View};
 /// The address spaces of the networks that have a subnet. One is read when something is taken from it: a large swarm has
 /// many, and few are asked for anything at a time.
 #[derive(Debug)]
-pub(crate) struct Spaces {
+pub(crate) struct AddressSpaces {
     view: View,
     /// Those of the view, some perhaps allocated just now.
     networks: BTreeMap<NetworkId, Arc<Network>>,
-    read: BTreeMap<NetworkId, Space>,
+    read: BTreeMap<NetworkId, AddressSpace>,
 }
 
 /// Address spaces kept from one allocation to the next. Valid only while those allocations are the only changes to the state.
 #[derive(Debug, Default)]
-pub(crate) struct AddressCache(BTreeMap<NetworkId, Space>);
+pub(crate) struct AddressCache(BTreeMap<NetworkId, AddressSpace>);
 
 #[derive(Debug)]
-struct Space {
+struct AddressSpace {
     /// Addresses are given out of the first that has any left.
-    parts: Vec<Part>,
+    parts: Vec<SubnetPool>,
     /// Tasks that have an address, and whose node may have to get one yet.
     unplaced: usize,
     /// Nodes that may get tasks and have no address.
@@ -39,7 +39,7 @@ struct Space {
 
 /// A subnet.
 #[derive(Debug)]
-struct Part {
+struct SubnetPool {
     subnet: Ipv4Net,
     first: u32,
     last: u32,
@@ -64,7 +64,7 @@ pub(crate) fn parse(address: &str) -> Option<Ipv4Addr> {
     address.split('/').next()?.parse().ok()
 }
 
-impl Spaces {
+impl AddressSpaces {
     /// Those of `view`; `networks` are the networks of the view, some perhaps allocated just now.
     pub(crate) fn new(view: &View, networks: BTreeMap<NetworkId, Arc<Network>>) -> Self {
         Self { view: view.clone(), networks, read: BTreeMap::new() }
@@ -77,7 +77,7 @@ impl Spaces {
 
     /// Whether the network has a subnet, or needs none.
     pub(crate) fn contains(&self, network: &str) -> bool {
-        self.is_nodes_own(network)
+        self.is_node_local(network)
             || self
                 .networks
                 .get(network)
@@ -85,15 +85,15 @@ impl Spaces {
     }
 
     /// Whether each node gives out addresses of its own there: the swarm's are empty.
-    pub(crate) fn is_nodes_own(&self, network: &str) -> bool {
+    pub(crate) fn is_node_local(&self, network: &str) -> bool {
         self.networks.get(network).is_some_and(|network| !network.is_overlay())
     }
 
     /// With all uses that are committed, and those of this call.
-    fn space(&mut self, network: &str) -> Option<&mut Space> {
+    fn space(&mut self, network: &str) -> Option<&mut AddressSpace> {
         if !self.read.contains_key(network) {
             let network = self.networks.get(network)?;
-            self.read.insert(network.id.clone(), Space::read(&self.view, network)?);
+            self.read.insert(network.id.clone(), AddressSpace::read(&self.view, network)?);
         }
         self.read.get_mut(network)
     }
@@ -110,7 +110,7 @@ impl Spaces {
     /// Takes the next free address for a task that may go to any node.
     ///
     /// # Errors
-    /// As [`Spaces::take`].
+    /// As [`AddressSpaces::take`].
     pub(crate) fn take_for_task(&mut self, network: &str) -> Result<String, String> {
         self.next_for_task(network, |space| (space.unplaced + 1).min(space.bare_nodes))
     }
@@ -118,19 +118,19 @@ impl Spaces {
     /// Takes the next free address for a task that goes to the node where the one before it has given one up.
     ///
     /// # Errors
-    /// As [`Spaces::take`].
+    /// As [`AddressSpaces::take`].
     pub(crate) fn take_for_successor(&mut self, network: &str, node: &Node) -> Result<String, String> {
         let is_bare = node.attachments.iter().all(|own| own.network_id != *network);
         self.next_for_task(network, |_| usize::from(is_bare))
     }
 
     /// Whether there are nodes without an address, and too few for so many more tasks if they went there.
-    pub(crate) fn is_short(&mut self, network: &str, tasks: usize) -> bool {
+    pub(crate) fn is_low_on_addresses(&mut self, network: &str, tasks: usize) -> bool {
         let Some(space) = self.space(network) else { return false };
-        space.bare_nodes > 0 && space.left() < tasks + (space.unplaced + tasks).min(space.bare_nodes)
+        space.bare_nodes > 0 && space.free_count() < tasks + (space.unplaced + tasks).min(space.bare_nodes)
     }
 
-    fn next_for_task(&mut self, network: &str, kept: impl FnOnce(&Space) -> usize) -> Result<String, String> {
+    fn next_for_task(&mut self, network: &str, kept: impl FnOnce(&AddressSpace) -> usize) -> Result<String, String> {
         let taken = self.next(network, kept)?;
         if let Some(space) = self.space(network) {
             space.unplaced += 1;
@@ -141,7 +141,7 @@ impl Spaces {
     /// Takes the next free address for a node's load balancer: what the others left for it.
     ///
     /// # Errors
-    /// As [`Spaces::take`].
+    /// As [`AddressSpaces::take`].
     pub(crate) fn take_for_node(&mut self, network: &str, node: &Node) -> Result<String, String> {
         let taken = self.next(network, |_| 0)?;
         if let Some(space) = self.space(network).filter(|_| node.may_take_tasks()) {
@@ -151,16 +151,16 @@ impl Spaces {
     }
 
     /// The next free address, if so many others are left besides.
-    fn next(&mut self, network: &str, kept: impl FnOnce(&Space) -> usize) -> Result<String, String> {
-        if self.is_nodes_own(network) {
+    fn next(&mut self, network: &str, kept: impl FnOnce(&AddressSpace) -> usize) -> Result<String, String> {
+        if self.is_node_local(network) {
             return Ok(String::new());
         }
         let name = self.name(network);
         let Some(space) = self.space(network) else {
             return Err(format!("network {name} not found or without a subnet yet"));
         };
-        if space.left() > kept(space)
-            && let Some(free) = space.parts.iter_mut().find_map(Part::give)
+        if space.free_count() > kept(space)
+            && let Some(free) = space.parts.iter_mut().find_map(SubnetPool::allocate_next)
         {
             return Ok(free);
         }
@@ -171,13 +171,13 @@ impl Spaces {
     ///
     /// # Errors
     /// A user-facing message, if the address is outside the network or in use.
-    pub(crate) fn take_this(&mut self, network: &str, address: &str) -> Result<String, String> {
+    pub(crate) fn take_specific(&mut self, network: &str, address: &str) -> Result<String, String> {
         let name = self.name(network);
         let Some(space) = self.space(network) else {
             return Err(format!("network {name} not found or without a subnet yet"));
         };
         let Some(wanted) = parse(address) else { return Err(format!("{address} is not an IPv4 address")) };
-        let Some(part) = space.part_of(wanted) else {
+        let Some(part) = space.pool_containing(wanted) else {
             return Err(format!("address {wanted} is not in {} of network {name}", space.subnets()));
         };
         if [part.subnet.network(), part.subnet.broadcast()].contains(&wanted) {
@@ -186,7 +186,7 @@ impl Spaces {
                 part.subnet.trunc()
             ));
         }
-        if !part.hold(u32::from(wanted)) {
+        if !part.reserve(u32::from(wanted)) {
             return Err(format!("address {wanted} is already in use on network {name}"));
         }
         Ok(format!("{wanted}/{}", part.subnet.prefix_len()))
@@ -195,7 +195,7 @@ impl Spaces {
     /// The same for a service, which may also have the auxiliary address that bears its name.
     ///
     /// # Errors
-    /// As [`Spaces::take_this`].
+    /// As [`AddressSpaces::take_specific`].
     pub(crate) fn take_for_service(&mut self, network: &str, address: &str, service: &str) -> Result<String, String> {
         let is_it = |other: &String| parse(other) == parse(address);
         let mut pools = self.networks.get(network).into_iter().flat_map(|network| &network.ipam);
@@ -205,21 +205,21 @@ impl Spaces {
         if is_reserved && !given.any(|vip| vip.network_id == network && is_it(&vip.address)) {
             self.free(network, address);
         }
-        self.take_this(network, address)
+        self.take_specific(network, address)
     }
 
     /// Frees an address that was just taken. A committed address is free only once the change that releases it is
     /// committed: otherwise it could be allocated twice if that change failed.
     pub(crate) fn free(&mut self, network: &str, address: &str) {
         if let Some(address) = parse(address)
-            && let Some(part) = self.space(network).and_then(|space| space.part_of(address))
+            && let Some(part) = self.space(network).and_then(|space| space.pool_containing(address))
         {
             part.release(u32::from(address));
         }
     }
 
     /// Gives a task's address back that was taken just now.
-    pub(crate) fn free_of_task(&mut self, network: &str, address: &str) {
+    pub(crate) fn free_task_address(&mut self, network: &str, address: &str) {
         self.free(network, address);
         if let Some(space) = self.space(network) {
             space.unplaced = space.unplaced.saturating_sub(1);
@@ -235,10 +235,10 @@ fn subnet_of(ipam: &IpamConfig) -> Option<Ipv4Net> {
     ipam.subnet.parse().ok()
 }
 
-impl Space {
+impl AddressSpace {
     /// The network's space with all uses in `view`.
     fn read(view: &View, network: &Network) -> Option<Self> {
-        let parts: Vec<Part> = network.ipam.iter().filter_map(Part::new).collect();
+        let parts: Vec<SubnetPool> = network.ipam.iter().filter_map(SubnetPool::new).collect();
         (!parts.is_empty()).then_some(())?;
         let bare_nodes = view.nodes().len() - view.nodes_in(&NodeGroup::Unavailable).count();
         let mut space = Self { parts, unplaced: 0, bare_nodes };
@@ -264,7 +264,7 @@ impl Space {
             if attachment.is_allocated() {
                 space.mark(&attachment.address, attachment.meta.created_at_ns, true);
             } else if let Some(address) = parse(&attachment.address)
-                && let Some(part) = space.part_of(address)
+                && let Some(part) = space.pool_containing(address)
             {
                 part.asked.insert(u32::from(address));
             }
@@ -273,16 +273,16 @@ impl Space {
     }
 
     /// How many addresses are free.
-    fn left(&self) -> usize {
+    fn free_count(&self) -> usize {
         self.parts.iter().map(|part| part.left).sum()
     }
 
     fn mark(&mut self, address: &str, time: i64, alive: bool) {
         let Some(address) = parse(address) else { return };
-        let Some(part) = self.part_of(address) else { return };
+        let Some(part) = self.pool_containing(address) else { return };
         let address = u32::from(address);
         if alive {
-            part.hold(address);
+            part.reserve(address);
         }
         if (time, address) > (part.cursor_time, part.cursor) && (part.first..=part.last).contains(&address) {
             (part.cursor_time, part.cursor) = (time, address);
@@ -290,7 +290,7 @@ impl Space {
     }
 
     /// The subnet in which an address is.
-    fn part_of(&mut self, address: Ipv4Addr) -> Option<&mut Part> {
+    fn pool_containing(&mut self, address: Ipv4Addr) -> Option<&mut SubnetPool> {
         self.parts.iter_mut().find(|part| part.subnet.contains(&address))
     }
 
@@ -300,7 +300,7 @@ impl Space {
     }
 }
 
-impl Part {
+impl SubnetPool {
     fn new(ipam: &IpamConfig) -> Option<Self> {
         let subnet = subnet_of(ipam)?;
         let range: Ipv4Net = ipam.range.parse().unwrap_or(subnet);
@@ -318,24 +318,24 @@ impl Part {
             cursor_time: i64::MIN,
         };
         for held in std::iter::once(&ipam.gateway).chain(ipam.reserved.values()).filter_map(|address| parse(address)) {
-            part.hold(u32::from(held));
+            part.reserve(u32::from(held));
         }
         Some(part)
     }
 
     /// Gives out the next free address, with prefix length.
-    fn give(&mut self) -> Option<String> {
+    fn allocate_next(&mut self) -> Option<String> {
         (self.left > 0).then_some(())?;
         let after = (self.cursor.saturating_add(1)..=self.last).chain(self.first..=self.cursor.min(self.last));
         let mut unused = after.filter(|address| !self.used.contains(address));
         let free = unused.clone().find(|address| !self.asked.contains(address)).or_else(|| unused.next())?;
-        self.hold(free);
+        self.reserve(free);
         self.cursor = free;
         Some(format!("{}/{}", Ipv4Addr::from(free), self.subnet.prefix_len()))
     }
 
     /// Whether the address was free.
-    fn hold(&mut self, address: u32) -> bool {
+    fn reserve(&mut self, address: u32) -> bool {
         let new = self.used.insert(address);
         if new && (self.first..=self.last).contains(&address) {
             self.left = self.left.saturating_sub(1);
@@ -356,11 +356,11 @@ mod tests {
 
     use super::*;
 
-    fn spaces(subnet: &str, range: &str) -> Spaces {
+    fn spaces(subnet: &str, range: &str) -> AddressSpaces {
         let (subnet, range) = (subnet.to_owned(), range.to_owned());
         let ipam = IpamConfig { subnet, range, gateway: "10.0.1.1".into(), ..IpamConfig::default() };
         let network = Network { id: "n".into(), ipam: vec![ipam], ..Network::default() };
-        Spaces::new(&View::default(), BTreeMap::from([("n".into(), Arc::new(network))]))
+        AddressSpaces::new(&View::default(), BTreeMap::from([("n".into(), Arc::new(network))]))
     }
 
     #[test]
@@ -382,13 +382,13 @@ mod tests {
         };
         let ipam = vec![subnet("10.0.1.0/29", "10.0.1.1"), subnet("10.7.0.0/24", "10.7.0.1")];
         let network = Network { id: "n".into(), ipam, ..Network::default() };
-        let mut spaces = Spaces::new(&View::default(), BTreeMap::from([("n".into(), Arc::new(network))]));
+        let mut spaces = AddressSpaces::new(&View::default(), BTreeMap::from([("n".into(), Arc::new(network))]));
         let given: Vec<_> = (0..7).map(|_| spaces.take("n").unwrap()).collect();
         assert_eq!(given[4..], ["10.0.1.6/29", "10.7.0.2/24", "10.7.0.3/24"]);
         spaces.free("n", "10.0.1.4/29");
         assert_eq!(spaces.take("n").unwrap(), "10.0.1.4/29");
-        assert_eq!(spaces.take_this("n", "10.7.0.200").unwrap(), "10.7.0.200/24");
-        let refused = spaces.take_this("n", "10.8.0.1").unwrap_err();
+        assert_eq!(spaces.take_specific("n", "10.7.0.200").unwrap(), "10.7.0.200/24");
+        let refused = spaces.take_specific("n", "10.8.0.1").unwrap_err();
         assert_eq!(refused, "address 10.8.0.1 is not in 10.0.1.0/29, 10.7.0.0/24 of network n");
     }
 
@@ -398,9 +398,9 @@ mod tests {
         let ipam =
             IpamConfig { subnet: "10.0.1.0/29".into(), gateway: "10.0.1.1".into(), reserved, ..Default::default() };
         let network = Network { id: "n".into(), ipam: vec![ipam], ..Network::default() };
-        let mut spaces = Spaces::new(&View::default(), BTreeMap::from([("n".into(), Arc::new(network))]));
+        let mut spaces = AddressSpaces::new(&View::default(), BTreeMap::from([("n".into(), Arc::new(network))]));
         assert_eq!(spaces.take("n").unwrap(), "10.0.1.3/29");
-        assert!(spaces.take_this("n", "10.0.1.2").unwrap_err().contains("already in use"));
+        assert!(spaces.take_specific("n", "10.0.1.2").unwrap_err().contains("already in use"));
     }
 
     #[test]
@@ -409,11 +409,11 @@ mod tests {
         let given: Vec<_> = (0..4).map(|_| spaces.take("n").unwrap()).collect();
         assert_eq!(given, ["10.0.1.128/24", "10.0.1.129/24", "10.0.1.130/24", "10.0.1.131/24"]);
         assert!(spaces.take("n").is_err());
-        assert_eq!(spaces.take_this("n", "10.0.1.9").unwrap(), "10.0.1.9/24");
-        assert!(spaces.take_this("n", "10.0.1.9").unwrap_err().contains("already in use"));
-        assert!(spaces.take_this("n", "10.0.2.9").unwrap_err().contains("is not in 10.0.1.0/24"));
-        assert!(spaces.take_this("n", "10.0.1.1").unwrap_err().contains("already in use"));
-        assert!(spaces.take_this("n", "nine").unwrap_err().contains("is not an IPv4 address"));
+        assert_eq!(spaces.take_specific("n", "10.0.1.9").unwrap(), "10.0.1.9/24");
+        assert!(spaces.take_specific("n", "10.0.1.9").unwrap_err().contains("already in use"));
+        assert!(spaces.take_specific("n", "10.0.2.9").unwrap_err().contains("is not in 10.0.1.0/24"));
+        assert!(spaces.take_specific("n", "10.0.1.1").unwrap_err().contains("already in use"));
+        assert!(spaces.take_specific("n", "nine").unwrap_err().contains("is not an IPv4 address"));
     }
 
     proptest! {

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::addresses::{AddressCache, Spaces, parse};
+use super::addresses::{AddressCache, AddressSpaces, parse};
 use super::networks;
 use super::ports::Ports;
 use crate::model::{Endpoint, EndpointMode, Network, NetworkId, PREDEFINED_NETWORKS, Service, ServiceId, VirtualIp};
 use crate::reconciler::Decision;
-use crate::store::{News, View, update};
+use crate::store::{View, ViewChanges, update};
 
 /// The services that have to be looked at: the others have what they need.
 #[derive(Debug, Default)]
@@ -24,19 +24,19 @@ impl Endpoints {
     pub(super) fn allocate(
         &mut self,
         view: &View,
-        news: Option<&News>,
+        news: Option<&ViewChanges>,
         ingress: Option<&NetworkId>,
-        spaces: &mut Spaces,
+        spaces: &mut AddressSpaces,
         decision: &mut Decision,
     ) {
-        let mut services = self.concerned(view, news, ingress);
-        let mut ports = Ports::new(view, holders(view, &services));
+        let mut services = self.affected_services(view, news, ingress);
+        let mut ports = Ports::new(view, port_holders(view, &services));
         services.sort_by(|a, b| (a.meta.created_at_ns, &a.id).cmp(&(b.meta.created_at_ns, &b.id)));
         self.ingress = ingress.cloned();
         self.open.clear();
         self.found.clear();
         for service in services {
-            let outcome = endpoint(view, service, ingress, spaces, &mut ports);
+            let outcome = allocate_endpoint(view, service, ingress, spaces, &mut ports);
             let (given, error) = match &outcome {
                 Ok(endpoint) => (Some(endpoint), ""),
                 Err(reason) => (service.endpoint.as_ref(), reason.as_str()),
@@ -53,10 +53,15 @@ impl Endpoints {
         }
     }
 
-    fn concerned<'a>(&self, view: &'a View, news: Option<&News>, ingress: Option<&NetworkId>) -> Vec<&'a Service> {
+    fn affected_services<'a>(
+        &self,
+        view: &'a View,
+        news: Option<&ViewChanges>,
+        ingress: Option<&NetworkId>,
+    ) -> Vec<&'a Service> {
         let is_mesh = |network: &NetworkId| ingress == Some(network);
         let news = news.filter(|news| self.ingress.as_ref() == ingress && !news.networks.iter().any(is_mesh));
-        let Some(news) = news else { return present(view).collect() };
+        let Some(news) = news else { return live_services(view).collect() };
         if news.networks.is_empty() {
             let ids: BTreeSet<&ServiceId> = news.services.iter().chain(&self.open).collect();
             let services = ids.into_iter().filter_map(|id| view.services().get(id)).map(AsRef::as_ref);
@@ -67,49 +72,53 @@ impl Endpoints {
                 || self.open.contains(&service.id)
                 || news.networks.iter().any(|network| service.is_on(network))
         };
-        present(view).filter(is_concerned).collect()
+        live_services(view).filter(is_concerned).collect()
     }
 
     /// What a service has, or why it has not all that it needs; `None` if it is to go.
-    pub(super) fn of(&self, view: &View, id: &ServiceId) -> Option<Result<Endpoint, String>> {
+    pub(super) fn endpoint_of(&self, view: &View, id: &ServiceId) -> Option<Result<Endpoint, String>> {
         let committed = || view.services().get(id).filter(|service| !service.pending_delete)?.endpoint.clone().map(Ok);
         self.found.get(id).cloned().or_else(committed)
     }
 }
 
-fn present(view: &View) -> impl Iterator<Item = &Service> {
+fn live_services(view: &View) -> impl Iterator<Item = &Service> {
     view.services().values().map(AsRef::as_ref).filter(|service| !service.pending_delete)
 }
 
 /// The services that may hold a port that one of these services requests.
-fn holders<'a>(view: &'a View, asking: &[&Service]) -> impl Iterator<Item = &'a Service> + use<'a> {
+fn port_holders<'a>(view: &'a View, asking: &[&Service]) -> impl Iterator<Item = &'a Service> + use<'a> {
     let asks = asking.iter().any(|service| service.ingress_ports().next().is_some());
-    asks.then(|| present(view)).into_iter().flatten()
+    asks.then(|| live_services(view)).into_iter().flatten()
 }
 
 /// What one service would get now; `None` while a network of it has no subnet yet.
 ///
 /// # Errors
 /// A user-facing message that names what cannot be allocated.
-pub(crate) fn of_service(view: &View, service: &Service, cache: &mut AddressCache) -> Result<Option<Endpoint>, String> {
-    let networks = networks::present(view);
+pub(crate) fn preview_endpoint(
+    view: &View,
+    service: &Service,
+    cache: &mut AddressCache,
+) -> Result<Option<Endpoint>, String> {
+    let networks = networks::live_networks(view);
     let is_bare = |network: &Network| network.ipam.is_empty() && network.is_overlay();
     let meshed = service.ingress_ports().next().is_some();
     if networks.values().any(|n| is_bare(n) && (service.is_on(&n.id) || meshed && n.spec.ingress)) {
         return Ok(None);
     }
-    let ingress = networks::ingress(&networks);
-    let mut spaces = Spaces::new(view, networks);
-    let others = holders(view, &[service]).filter(|other| other.id != service.id);
+    let ingress = networks::ingress_network(&networks);
+    let mut spaces = AddressSpaces::new(view, networks);
+    let others = port_holders(view, &[service]).filter(|other| other.id != service.id);
     let mut ports = Ports::new(view, others.chain([service]));
     spaces.swap(cache);
-    let endpoint = endpoint(view, service, ingress.as_ref(), &mut spaces, &mut ports);
+    let endpoint = allocate_endpoint(view, service, ingress.as_ref(), &mut spaces, &mut ports);
     spaces.swap(cache);
     endpoint.map(Some)
 }
 
 /// The networks that a service has given up, where it has an address and tasks that its update has not reached.
-fn being_left<'a>(view: &'a View, service: &'a Service) -> impl Iterator<Item = &'a NetworkId> {
+fn networks_being_left<'a>(view: &'a View, service: &'a Service) -> impl Iterator<Item = &'a NetworkId> {
     let is_plain = |id: &NetworkId| view.networks().get(id).is_some_and(|it| !it.spec.ingress && !it.pending_delete);
     let serves = |id: &NetworkId| {
         let wanted = view.tasks_of_service(&service.id).filter(|task| task.is_wanted());
@@ -119,11 +128,11 @@ fn being_left<'a>(view: &'a View, service: &'a Service) -> impl Iterator<Item = 
     networks.filter(move |id| !service.is_on(id) && is_plain(id) && serves(id))
 }
 
-fn endpoint(
+fn allocate_endpoint(
     view: &View,
     service: &Service,
     ingress: Option<&NetworkId>,
-    spaces: &mut Spaces,
+    spaces: &mut AddressSpaces,
     ports: &mut Ports<'_>,
 ) -> Result<Endpoint, String> {
     let mode = service.spec.endpoint.mode;
@@ -135,12 +144,12 @@ fn endpoint(
         }
         for network in &service.spec.task.networks {
             let target = &network.target;
-            let is_own = PREDEFINED_NETWORKS.contains(&target.as_str()) || spaces.is_nodes_own(target);
+            let is_own = PREDEFINED_NETWORKS.contains(&target.as_str()) || spaces.is_node_local(target);
             if !is_own && !wanted.contains(&target) {
                 wanted.push(target);
             }
         }
-        wanted.extend(being_left(view, service));
+        wanted.extend(networks_being_left(view, service));
     }
     let present = service.virtual_ips();
     let mut virtual_ips: Vec<VirtualIp> = Vec::new();

@@ -15,33 +15,34 @@ const STEP_MAX: usize = 12;
 const FOREIGN_MAX: usize = 8;
 
 /// The VNIs that other software uses on the nodes.
-pub(super) fn foreign(view: &View) -> BTreeSet<u32> {
+pub(super) fn foreign_vnis(view: &View) -> BTreeSet<u32> {
     let nodes = view.nodes_in(&NodeGroup::WithForeignVnis);
     let told = nodes.filter_map(|node| node.description.as_ref()).map(|known| &known.taken_vnis);
     told.filter(|taken| taken.len() <= FOREIGN_MAX).flatten().copied().collect()
 }
 
 /// Whether a network needs another VNI. One that the user chose stays, and the nodes report the conflict.
-pub(super) fn is_taken_from(network: &Network, foreign: &BTreeSet<u32>) -> bool {
-    foreign.contains(&network.vni) && !network.pending_delete && !has_chosen(network)
+pub(super) fn has_vni_conflict(network: &Network, foreign: &BTreeSet<u32>) -> bool {
+    foreign.contains(&network.vni) && !network.pending_delete && !has_user_chosen_vni(network)
 }
 
-fn has_chosen(network: &Network) -> bool {
+fn has_user_chosen_vni(network: &Network) -> bool {
     chosen_vni(&network.spec.driver_options) == Ok(Some(network.vni))
 }
 
 /// Gives identifiers out, one after the other, so that a freed one rests before it is used again.
-pub(super) struct Identifiers<'a> {
+pub(super) struct VniAllocator<'a> {
     used: BTreeMap<u32, &'a str>,
     foreign: BTreeSet<u32>,
     last: u32,
 }
 
-impl<'a> Identifiers<'a> {
+impl<'a> VniAllocator<'a> {
     /// Goes on behind what these networks have.
     pub(super) fn new(networks: &'a [Arc<Network>], foreign: BTreeSet<u32>) -> Self {
         let given = || networks.iter().filter(|network| network.vni != 0);
-        let last = given().filter(|network| !has_chosen(network)).max_by_key(|n| (n.meta.created_at_ns, n.vni));
+        let last =
+            given().filter(|network| !has_user_chosen_vni(network)).max_by_key(|n| (n.meta.created_at_ns, n.vni));
         Self {
             used: given().map(|network| (network.vni, network.name())).collect(),
             foreign,
@@ -50,7 +51,7 @@ impl<'a> Identifiers<'a> {
     }
 
     /// The one that the user chose for a network, or the next.
-    pub(super) fn give(&mut self, network: &'a Network) -> Result<u32, String> {
+    pub(super) fn allocate(&mut self, network: &'a Network) -> Result<u32, String> {
         let Some(chosen) = chosen_vni(&network.spec.driver_options)? else { return self.next(network) };
         match self.used.insert(chosen, network.name()) {
             None => Ok(chosen),
@@ -86,7 +87,7 @@ mod tests {
             while others(network.vni) {
                 known.insert(network.vni);
                 let networks = [Arc::new(network.clone())];
-                network.vni = Identifiers::new(&networks, known.clone()).next(&networks[0]).unwrap();
+                network.vni = VniAllocator::new(&networks, known.clone()).next(&networks[0]).unwrap();
             }
             assert!(known.len() <= FOREIGN_MAX, "{known:?}");
         }

@@ -13,9 +13,9 @@ use crate::reconciler::{Decision, IdSource};
 use crate::store::{View, update};
 
 /// ESP counts packets in 32 bits (RFC 4303, section 2.2), and a key ends with them: that is a million each second.
-const PERIOD: Duration = Duration::from_secs(3600);
+const ROTATION_PERIOD: Duration = Duration::from_secs(3600);
 /// Number of keys retained, so that traffic from a node without a manager can be decrypted for at least two periods.
-const KEPT: usize = 4;
+const RETAINED_KEYS: usize = 4;
 
 /// Makes the keys that are due.
 pub(super) fn renew(view: &View, now_ns: i64, ids: IdSource<'_>, decision: &mut Decision) {
@@ -29,7 +29,7 @@ pub(super) fn renew(view: &View, now_ns: i64, ids: IdSource<'_>, decision: &mut 
         last.made_at_ns = now_ns;
         return decision.change(update(Cluster { network_keys: keys, ..Cluster::clone(cluster) }));
     }
-    let due = keys.last().map_or(now_ns, |last| last.made_at_ns.saturating_add(nanoseconds(PERIOD)));
+    let due = keys.last().map_or(now_ns, |last| last.made_at_ns.saturating_add(nanoseconds(ROTATION_PERIOD)));
     if due > now_ns {
         return decision.wake(due);
     }
@@ -38,8 +38,8 @@ pub(super) fn renew(view: &View, now_ns: i64, ids: IdSource<'_>, decision: &mut 
         // Together more than 256 bits.
         keys.push(NetworkKey { number, secret: format!("{}{}", ids(), ids()), made_at_ns: now_ns });
     }
-    keys.drain(..keys.len().saturating_sub(KEPT));
-    decision.wake(now_ns.saturating_add(nanoseconds(PERIOD)));
+    keys.drain(..keys.len().saturating_sub(RETAINED_KEYS));
+    decision.wake(now_ns.saturating_add(nanoseconds(ROTATION_PERIOD)));
     decision.change(update(Cluster { network_keys: keys, ..Cluster::clone(cluster) }));
 }
 
@@ -76,7 +76,7 @@ mod tests {
             ..Default::default()
         };
         apply(vec![create(network)], &mut view);
-        let period = nanoseconds(PERIOD);
+        let period = nanoseconds(ROTATION_PERIOD);
         let mut now = 1;
         let mut used = None;
         for round in 0..8 {
@@ -88,13 +88,13 @@ mod tests {
             let sending = keys[keys.len() - 2].clone();
             assert!(round == 0 || known.contains(&sending), "{keys:?}");
             assert_ne!(used.replace(sending.number), Some(sending.number));
-            assert!(keys.len() <= KEPT);
+            assert!(keys.len() <= RETAINED_KEYS);
             assert!(decide(&view, now + 1).changes.is_empty());
             now += period;
         }
         let secrets: std::collections::BTreeSet<String> =
             view.cluster().unwrap().network_keys.iter().map(|key| key.secret.clone()).collect();
-        assert_eq!(secrets.len(), KEPT);
+        assert_eq!(secrets.len(), RETAINED_KEYS);
         // The clock was ahead all the while.
         let last = |view: &View| view.cluster().unwrap().network_keys.last().unwrap().number;
         let before = last(&view);

@@ -15,32 +15,32 @@ mod parts;
 pub(crate) mod ports;
 mod tasks;
 
-use crate::reconciler::{Brain, Decision, IdSource};
-use crate::store::{Reader, Turn, View};
-use addresses::Spaces;
+use crate::reconciler::{Decision, IdSource, Reconciler};
+use crate::store::{AllocationLock, ChangeReader, View};
+use addresses::AddressSpaces;
 use endpoints::Endpoints;
 use nodes::Nodes;
 
 pub(crate) use addresses::AddressCache;
-pub(crate) use endpoints::of_service as endpoint;
+pub(crate) use endpoints::preview_endpoint as endpoint;
 
 /// The reconciler that allocates network resources.
 #[derive(Debug, Default)]
 pub(crate) struct Allocator {
-    turn: Turn,
-    reader: Reader,
+    turn: AllocationLock,
+    reader: ChangeReader,
     nodes: Nodes,
     endpoints: Endpoints,
 }
 
 impl Allocator {
     /// Shares the lock `turn` with everything else that allocates addresses and ports.
-    pub(crate) fn new(turn: Turn) -> Self {
+    pub(crate) fn new(turn: AllocationLock) -> Self {
         Self { turn, ..Self::default() }
     }
 }
 
-impl Brain for Allocator {
+impl Reconciler for Allocator {
     fn name(&self) -> &'static str {
         "allocator"
     }
@@ -49,8 +49,8 @@ impl Brain for Allocator {
         let mut decision = Decision::default();
         keys::renew(view, now_ns, ids, &mut decision);
         let networks = networks::allocate(view, &mut decision);
-        let (ingress, everywhere) = (networks::ingress(&networks), networks::everywhere(&networks));
-        let mut spaces = Spaces::new(view, networks);
+        let (ingress, everywhere) = (networks::ingress_network(&networks), networks::networks_on_all_nodes(&networks));
+        let mut spaces = AddressSpaces::new(view, networks);
         let news = self.reader.read(view, now_ns);
         self.nodes.allocate(view, news.as_ref(), everywhere, &mut spaces, &mut decision);
         self.endpoints.allocate(view, news.as_ref(), ingress.as_ref(), &mut spaces, &mut decision);
@@ -59,7 +59,7 @@ impl Brain for Allocator {
         decision
     }
 
-    fn turn(&self) -> Option<&Turn> {
+    fn turn(&self) -> Option<&AllocationLock> {
         Some(&self.turn)
     }
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use ipnet::Ipv4Net;
 
-use super::identifiers::{self, Identifiers};
-use super::parts::Parts;
+use super::identifiers::{self, VniAllocator};
+use super::parts::AddressRanges;
 use crate::model::{Cluster, IpamConfig, Network, NetworkId, subnet};
 use crate::reconciler::Decision;
 use crate::store::{View, update};
@@ -22,41 +22,41 @@ const ADDRESSES_PER_NODE: usize = 4;
 const POOL_SHARE: u8 = 4;
 
 /// All networks that are to stay.
-pub(super) fn present(view: &View) -> BTreeMap<NetworkId, Arc<Network>> {
+pub(super) fn live_networks(view: &View) -> BTreeMap<NetworkId, Arc<Network>> {
     let networks = view.networks().values().filter(|n| !n.pending_delete || !n.ipam.is_empty());
     networks.map(|n| (n.id.clone(), n.clone())).collect()
 }
 
 /// The network of the routing mesh, if it has its subnet and is to stay.
-pub(super) fn ingress(networks: &BTreeMap<NetworkId, Arc<Network>>) -> Option<NetworkId> {
+pub(super) fn ingress_network(networks: &BTreeMap<NetworkId, Arc<Network>>) -> Option<NetworkId> {
     networks.values().find(|n| n.spec.ingress && !n.pending_delete && !n.ipam.is_empty()).map(|n| n.id.clone())
 }
 
 /// The networks present on every node: the ingress network and the attachable node-local ones. The latter cost a node
 /// only a file, and no address allocation announces a container that is about to join one.
-pub(super) fn everywhere(networks: &BTreeMap<NetworkId, Arc<Network>>) -> Vec<NetworkId> {
+pub(super) fn networks_on_all_nodes(networks: &BTreeMap<NetworkId, Arc<Network>>) -> Vec<NetworkId> {
     let own = networks.values().filter(|network| network.spec.attachable && !network.is_overlay());
-    own.map(|network| network.id.clone()).chain(ingress(networks)).collect()
+    own.map(|network| network.id.clone()).chain(ingress_network(networks)).collect()
 }
 
 /// Allocates missing subnets, and replaces VXLAN IDs that other software uses on a node. Returns all live networks.
 pub(super) fn allocate(view: &View, decision: &mut Decision) -> BTreeMap<NetworkId, Arc<Network>> {
-    let mut networks = present(view);
+    let mut networks = live_networks(view);
     let mut pending: Vec<Arc<Network>> =
         networks.values().filter(|n| n.ipam.is_empty() && n.is_overlay()).cloned().collect();
-    let foreign = identifiers::foreign(view);
-    let is_taken = |network: &&Arc<Network>| identifiers::is_taken_from(network, &foreign);
+    let foreign = identifiers::foreign_vnis(view);
+    let is_taken = |network: &&Arc<Network>| identifiers::has_vni_conflict(network, &foreign);
     let displaced: Vec<Arc<Network>> = networks.values().filter(is_taken).cloned().collect();
     if pending.is_empty() && displaced.is_empty() {
         return networks;
     }
     pending.sort_by_key(|n| (!n.spec.ingress, n.meta.created_at_ns, n.id.clone()));
     let all: Vec<Arc<Network>> = networks.values().cloned().collect();
-    let mut taken = Taken::new(view, subnet::taken(all.iter().map(|n| (n.ipam.as_slice(), n.name()))));
-    let mut identifiers = Identifiers::new(&all, foreign);
+    let mut taken = UsedSubnets::new(view, subnet::named_subnets(all.iter().map(|n| (n.ipam.as_slice(), n.name()))));
+    let mut identifiers = VniAllocator::new(&all, foreign);
     let mut changed: Vec<Network> = Vec::new();
     for network in &pending {
-        let given = subnets(view, network, &taken).and_then(|ipam| Ok((ipam, identifiers.give(network)?)));
+        let given = choose_subnets(view, network, &taken).and_then(|ipam| Ok((ipam, identifiers.allocate(network)?)));
         let mut now = Network::clone(network);
         match given {
             Ok((ipam, vni)) => {
@@ -81,12 +81,12 @@ pub(super) fn allocate(view: &View, decision: &mut Decision) -> BTreeMap<Network
 }
 
 /// Those that were asked for, or one that is free.
-fn subnets(view: &View, network: &Network, taken: &Taken<'_>) -> Result<Vec<IpamConfig>, String> {
+fn choose_subnets(view: &View, network: &Network, taken: &UsedSubnets<'_>) -> Result<Vec<IpamConfig>, String> {
     let asked = &network.spec.ipam;
     let checked = if asked.iter().any(|ipam| !ipam.subnet.is_empty()) {
         subnet::check_all(asked, network.name(), taken.subnets.clone())
     } else {
-        let free = from_pools(view, taken, network.spec.ingress)?.to_string();
+        let free = find_free_subnet(view, taken, network.spec.ingress)?.to_string();
         let chosen = IpamConfig { subnet: free, ..asked.first().cloned().unwrap_or_default() };
         // What is free need not be compared with each of the others.
         subnet::check(&chosen, &[]).map(|chosen| vec![chosen])
@@ -96,62 +96,62 @@ fn subnets(view: &View, network: &Network, taken: &Taken<'_>) -> Result<Vec<Ipam
 
 /// Length of the prefix within which others are likely to be neighbours of a node, behind the same router: clouds give out
 /// networks of this size.
-const NEIGHBOURHOOD: u8 = 16;
+const NODE_VICINITY_PREFIX_LEN: u8 = 16;
 
 /// Address ranges that must not be allocated.
 #[derive(Default)]
-struct Taken<'a> {
+struct UsedSubnets<'a> {
     /// By networks.
     subnets: Vec<(Ipv4Net, &'a str)>,
     /// Also the nodes' own addresses: containers on an overlay that contains one could not reach that node.
-    needed: Parts,
+    needed: AddressRanges,
     /// Also the ranges that nodes are in or have routes to, which would be unreachable too.
-    reached: Parts,
+    reached: AddressRanges,
 }
 
-impl<'a> Taken<'a> {
+impl<'a> UsedSubnets<'a> {
     fn new(view: &View, subnets: Vec<(Ipv4Net, &'a str)>) -> Self {
         let mut taken = Self::default();
         subnets.into_iter().for_each(|(subnet, name)| taken.add(subnet, name));
         let nodes = || view.nodes().values();
         let addresses = nodes().flat_map(|node| [node.data_path_addr.as_str(), node.status.addr.as_str()]);
         for address in addresses.filter_map(|address| address.parse::<Ipv4Addr>().ok()) {
-            taken.needed.take(&address.into());
-            Ipv4Net::new(address, NEIGHBOURHOOD).iter().for_each(|around| taken.reached.take(around));
+            taken.needed.insert(&address.into());
+            Ipv4Net::new(address, NODE_VICINITY_PREFIX_LEN).iter().for_each(|around| taken.reached.insert(around));
         }
         let routes = nodes().filter_map(|node| node.description.as_ref()).flat_map(|known| &known.routes);
-        routes.filter_map(|route| route.parse().ok()).for_each(|route| taken.reached.take(&route));
+        routes.filter_map(|route| route.parse().ok()).for_each(|route| taken.reached.insert(&route));
         taken
     }
 
     fn add(&mut self, subnet: Ipv4Net, network: &'a str) {
         self.subnets.push((subnet, network));
-        self.needed.take(&subnet);
-        self.reached.take(&subnet);
+        self.needed.insert(&subnet);
+        self.reached.insert(&subnet);
     }
 }
 
 /// The first free subnet of the pools; for the ingress network, the last one of the first pool that has any. It never
 /// contains a node's address and, if possible, overlaps no node's routes.
-fn from_pools(view: &View, taken: &Taken<'_>, ingress: bool) -> Result<Ipv4Net, String> {
+fn find_free_subnet(view: &View, taken: &UsedSubnets<'_>, ingress: bool) -> Result<Ipv4Net, String> {
     let cluster = view.cluster().map(AsRef::as_ref);
     let (pools, size) = pools(cluster);
     let wanted = match ingress {
         true => INGRESS_SIZE,
         // The user configured a non-default subnet size.
         false if size != SUBNET_SIZE_DEFAULT => size,
-        false => size_for(view.nodes().len()),
+        false => prefix_len_for_nodes(view.nodes().len()),
     };
     let large = |pool: &Ipv4Net| size.min(wanted.max(pool.prefix_len().saturating_add(POOL_SHARE)));
     // Where no large one is left, one of the usual size has to do.
     let tries = pools.iter().map(|pool| (pool, large(pool))).chain(pools.iter().map(|pool| (pool, size)));
     let tries = tries.clone().map(|found| (found, &taken.reached)).chain(tries.map(|found| (found, &taken.needed)));
-    let free = tries.into_iter().find_map(|((pool, size), taken)| taken.free(pool, size, ingress));
+    let free = tries.into_iter().find_map(|((pool, size), taken)| taken.find_free(pool, size, ingress));
     free.ok_or_else(|| "all default address pools are used up: remove networks or give a --subnet".into())
 }
 
 /// Length of the prefix that leaves room for so many nodes.
-fn size_for(nodes: usize) -> u8 {
+fn prefix_len_for_nodes(nodes: usize) -> u8 {
     let addresses = nodes.saturating_mul(ADDRESSES_PER_NODE).next_power_of_two();
     32_u8.saturating_sub(u8::try_from(addresses.ilog2()).unwrap_or(u8::MAX))
 }
@@ -188,8 +188,8 @@ mod tests {
         };
         let check = |nodes: usize, (pool, size): (&str, u32), taken: &[String], expected: [&str; 2]| {
             let view = view(nodes, pool, size);
-            let taken = Taken::new(&view, taken.iter().map(|text| (text.parse().unwrap(), "other")).collect());
-            let given = [true, false].map(|ingress| from_pools(&view, &taken, ingress).unwrap().to_string());
+            let taken = UsedSubnets::new(&view, taken.iter().map(|text| (text.parse().unwrap(), "other")).collect());
+            let given = [true, false].map(|ingress| find_free_subnet(&view, &taken, ingress).unwrap().to_string());
             assert_eq!(given, expected, "{nodes} nodes, {pool}, /{size}");
         };
         check(1, ("10.0.0.0/8", 24), &[], ["10.255.0.0/16", "10.0.0.0/24"]);
@@ -209,7 +209,9 @@ mod tests {
             let node = Node { description: Some(description), ..node };
             let mut view = View::default();
             view.apply(&StoreTransaction { actions: vec![create(node)], ..StoreTransaction::default() }, 1).unwrap();
-            [true, false].map(|ingress| from_pools(&view, &Taken::new(&view, Vec::new()), ingress).unwrap().to_string())
+            [true, false].map(|ingress| {
+                find_free_subnet(&view, &UsedSubnets::new(&view, Vec::new()), ingress).unwrap().to_string()
+            })
         };
         assert_eq!(neighbour(&[]), ["10.255.0.0/16", "10.1.0.0/24"]);
         assert_eq!(neighbour(&["10.255.3.0/24", "10.1.0.0/17"]), ["10.254.0.0/16", "10.1.128.0/24"]);

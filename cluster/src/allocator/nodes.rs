@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::addresses::Spaces;
+use super::addresses::AddressSpaces;
 use crate::model::{NetworkId, Node, NodeAttachment, NodeId, PREDEFINED_NETWORKS, Task, TaskState};
 use crate::reconciler::Decision;
-use crate::store::{News, View, update};
+use crate::store::{View, ViewChanges, update};
 
 /// The nodes that have to be looked at: the others have what they need, and need nothing else.
 #[derive(Debug, Default)]
@@ -21,15 +21,15 @@ impl Nodes {
     pub(super) fn allocate(
         &mut self,
         view: &View,
-        news: Option<&News>,
+        news: Option<&ViewChanges>,
         everywhere: Vec<NetworkId>,
-        spaces: &mut Spaces,
+        spaces: &mut AddressSpaces,
         decision: &mut Decision,
     ) {
         let news = news.filter(|_| self.everywhere == everywhere);
         self.everywhere = everywhere;
         let nodes = match news {
-            Some(news) => self.concerned(view, news, spaces),
+            Some(news) => self.affected_nodes(view, news, spaces),
             None => view.nodes().keys().cloned().collect(),
         };
         self.open.clear();
@@ -40,7 +40,7 @@ impl Nodes {
         }
     }
 
-    fn concerned(&self, view: &View, news: &News, spaces: &Spaces) -> BTreeSet<NodeId> {
+    fn affected_nodes(&self, view: &View, news: &ViewChanges, spaces: &AddressSpaces) -> BTreeSet<NodeId> {
         let mut nodes: BTreeSet<NodeId> = news.nodes.iter().chain(&self.open).cloned().collect();
         // Nodes that wait for a new network are already in `open`.
         let gone = news.networks.iter().filter(|network| !spaces.contains(network));
@@ -54,7 +54,7 @@ fn allocate(
     view: &View,
     node: &Arc<Node>,
     everywhere: &[NetworkId],
-    spaces: &mut Spaces,
+    spaces: &mut AddressSpaces,
     decision: &mut Decision,
 ) -> bool {
     let registered = node.description.is_some();
@@ -68,7 +68,7 @@ fn allocate(
             Ok(address) => kept.push(NodeAttachment { network_id: network.clone(), address }),
             Err(reason) => {
                 has_all = false;
-                tell(view, node, network, &reason, decision);
+                report_missing_address(view, node, network, &reason, decision);
             }
         }
     }
@@ -81,7 +81,7 @@ fn allocate(
 
 /// Sets the error of tasks that cannot start because their node has no address. The node normally writes their status,
 /// but it does not know this reason.
-fn tell(view: &View, node: &Node, network: &NetworkId, reason: &str, decision: &mut Decision) {
+fn report_missing_address(view: &View, node: &Node, network: &NetworkId, reason: &str, decision: &mut Decision) {
     let reason = format!("its node has no address for its load balancer: {reason}");
     let waits = |task: &&Arc<Task>| {
         task.is_wanted() && task.is_on(network) && (TaskState::Assigned..TaskState::Running).contains(&task.state())

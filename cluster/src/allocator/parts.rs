@@ -7,13 +7,13 @@ use ipnet::Ipv4Net;
 
 /// The first of each range, and what follows its last. No two of them touch.
 #[derive(Debug, Default, Clone)]
-pub(super) struct Parts(BTreeMap<u64, u64>);
+pub(super) struct AddressRanges(BTreeMap<u64, u64>);
 
-impl Parts {
+impl AddressRanges {
     /// Marks a subnet as used.
-    pub(super) fn take(&mut self, part: &Ipv4Net) {
+    pub(super) fn insert(&mut self, part: &Ipv4Net) {
         let (mut first, mut end) = bounds(part);
-        while let Some((from, to)) = self.up_to(end).filter(|(_, to)| *to >= first) {
+        while let Some((from, to)) = self.last_range_starting_by(end).filter(|(_, to)| *to >= first) {
             self.0.remove(&from);
             (first, end) = (first.min(from), end.max(to));
         }
@@ -21,12 +21,12 @@ impl Parts {
     }
 
     /// The first free part of the pool that has a prefix of this length, or the last one.
-    pub(super) fn free(&self, pool: &Ipv4Net, size: u8, is_last: bool) -> Option<Ipv4Net> {
+    pub(super) fn find_free(&self, pool: &Ipv4Net, size: u8, is_last: bool) -> Option<Ipv4Net> {
         let (first, end) = bounds(pool);
         let size = size.max(pool.prefix_len());
         let step = 1_u64 << (32 - size);
         let mut at = if is_last { end - step } else { first };
-        while let Some((from, to)) = self.up_to(at + step - 1).filter(|(_, to)| *to > at) {
+        while let Some((from, to)) = self.last_range_starting_by(at + step - 1).filter(|(_, to)| *to > at) {
             at = if is_last { (from / step * step).checked_sub(step)? } else { to.next_multiple_of(step) };
             if at < first || at >= end {
                 return None;
@@ -36,7 +36,7 @@ impl Parts {
     }
 
     /// The last range that begins there or before.
-    fn up_to(&self, address: u64) -> Option<(u64, u64)> {
+    fn last_range_starting_by(&self, address: u64) -> Option<(u64, u64)> {
         self.0.range(..=address).next_back().map(|(first, end)| (*first, *end))
     }
 }
@@ -64,11 +64,11 @@ mod tests {
                 Ipv4Net::new((u32::from(pool.network()) + u32::from(place) * 16).into(), size).unwrap().trunc()
             };
             let taken: Vec<Ipv4Net> = taken.into_iter().map(part).collect();
-            let mut parts = Parts::default();
-            taken.iter().for_each(|part| parts.take(part));
+            let mut parts = AddressRanges::default();
+            taken.iter().for_each(|part| parts.insert(part));
             let mut free = pool.subnets(size.max(20)).unwrap().filter(|part| !taken.iter().any(|other| overlap(other, part)));
             let expected = if is_last { free.last() } else { free.next() };
-            prop_assert_eq!(parts.free(&pool, size, is_last), expected);
+            prop_assert_eq!(parts.find_free(&pool, size, is_last), expected);
         }
     }
 }

@@ -21,7 +21,7 @@ pub(crate) struct Ports<'a> {
 }
 
 /// The committed ports that are as the specification asks.
-fn allocated(spec: &PortConfig, service: &Service) -> impl Iterator<Item = u32> {
+fn matching_allocated_ports(spec: &PortConfig, service: &Service) -> impl Iterator<Item = u32> {
     let ports = service.allocated_ports().iter().filter(|p| p.is_ingress() && p.published_port != 0);
     let same = move |p: &&PortConfig| {
         (&p.name, p.protocol, p.target_port) == (&spec.name, spec.protocol, spec.target_port)
@@ -56,12 +56,13 @@ impl<'a> Ports<'a> {
         for port in asked {
             let mut port = port.clone();
             if port.is_ingress() {
-                let kept = allocated(&port, service).filter(|number| !own.contains(&(port.protocol, *number)));
+                let kept =
+                    matching_allocated_ports(&port, service).filter(|number| !own.contains(&(port.protocol, *number)));
                 // If two match, the other is one that the user once specified and has since dropped.
                 let number = match kept.min_by_key(|number| !DYNAMIC_PORTS.contains(number)) {
                     Some(number) => number,
                     None if port.published_port != 0 => port.published_port,
-                    None => self.free(port.protocol, &own)?,
+                    None => self.find_free_port(port.protocol, &own)?,
                 };
                 own.insert((port.protocol, number));
                 let owner = self.owners.entry((port.protocol, number)).or_insert_with(|| owner(service));
@@ -78,7 +79,7 @@ impl<'a> Ports<'a> {
         Ok(resolved)
     }
 
-    fn free(&self, protocol: PortProtocol, own: &BTreeSet<Port>) -> Result<u32, String> {
+    fn find_free_port(&self, protocol: PortProtocol, own: &BTreeSet<Port>) -> Result<u32, String> {
         // Where a node's own program listens, the service would not be reached on every node.
         let is_listened_at = |number| self.view.nodes().values().any(|node| node.listens_at(protocol, number));
         let is_taken = |port| self.owners.contains_key(&port) || self.of_hosts.contains(&port) || own.contains(&port);

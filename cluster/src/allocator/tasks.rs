@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::addresses::Spaces;
+use super::addresses::AddressSpaces;
 use super::endpoints::Endpoints;
 use crate::model::{
-    Attachment, Endpoint, NetworkAttachment, NetworkId, Node, PREDEFINED_NETWORKS, Place, Resources, ServiceId, Task,
-    TaskState, constraints,
+    Attachment, Endpoint, NetworkAttachment, NetworkId, Node, PREDEFINED_NETWORKS, Resources, ServiceId, Task,
+    TaskSlot, TaskState, constraints,
 };
 use crate::reconciler::Decision;
 use crate::store::{View, update};
@@ -17,31 +17,31 @@ pub(super) fn allocate(
     now_ns: i64,
     ingress: Option<&NetworkId>,
     endpoints: &Endpoints,
-    spaces: &mut Spaces,
+    spaces: &mut AddressSpaces,
     decision: &mut Decision,
 ) {
     let is_new = |t: &&Task| t.state() == TaskState::New && t.is_wanted();
     let mut tasks: Vec<&Task> = view.unassigned().filter(is_new).collect();
     tasks.sort_by(|a, b| (a.meta.created_at_ns, a.slot, &a.id).cmp(&(b.meta.created_at_ns, b.slot, &b.id)));
-    let short = short_networks(&tasks, ingress, spaces);
-    let mut former = Former::new();
+    let short = networks_low_on_addresses(&tasks, ingress, spaces);
+    let mut former = Predecessors::new();
     if !short.is_empty() || tasks.iter().any(|task| !task.status.err.is_empty()) {
         former = predecessors(view, &tasks);
         // An address that a task gives up goes to the next in its place, however long others have waited.
         tasks.sort_by_cached_key(|task| {
-            let before = former.get(&(task.service_id.clone(), task.place()));
+            let before = former.get(&(task.service_id.clone(), task.task_slot()));
             (before.is_none(), before.is_some_and(|before| !has_ended(before)))
         });
     }
     for task in tasks {
-        let before = former.get(&(task.service_id.clone(), task.place())).copied();
+        let before = former.get(&(task.service_id.clone(), task.task_slot())).copied();
         let before = before.filter(|before| before.networks.iter().any(|own| short.contains(&own.network_id)));
-        let follows = before.and_then(|before| Some((before, home(view, task, before)?)));
-        let Some(endpoint) = endpoints.of(view, &task.service_id) else { continue };
+        let follows = before.and_then(|before| Some((before, successor_node(view, task, before)?)));
+        let Some(endpoint) = endpoints.endpoint_of(view, &task.service_id) else { continue };
         let outcome = endpoint.and_then(|endpoint| {
             let current = view.services().get(&task.service_id).is_some_and(|s| s.spec_version == task.spec_version);
             let endpoint = if current { endpoint } else { task.endpoint.clone() };
-            Ok((networks(task, follows, &endpoint, ingress, spaces)?, endpoint))
+            Ok((allocate_task_addresses(task, follows, &endpoint, ingress, spaces)?, endpoint))
         });
         let changed = match outcome {
             Ok((networks, endpoint)) => {
@@ -63,7 +63,11 @@ pub(super) fn allocate(
 }
 
 /// The networks whose addresses may not do for these tasks and the balancers of the nodes that they would be spread over.
-fn short_networks(tasks: &[&Task], ingress: Option<&NetworkId>, spaces: &mut Spaces) -> BTreeSet<NetworkId> {
+fn networks_low_on_addresses(
+    tasks: &[&Task],
+    ingress: Option<&NetworkId>,
+    spaces: &mut AddressSpaces,
+) -> BTreeSet<NetworkId> {
     let mut wanted: BTreeMap<&NetworkId, usize> = BTreeMap::new();
     for task in tasks {
         let mesh = ingress.filter(|_| task.endpoint.ports.iter().any(|port| port.is_ingress()));
@@ -71,21 +75,21 @@ fn short_networks(tasks: &[&Task], ingress: Option<&NetworkId>, spaces: &mut Spa
             *wanted.entry(network).or_default() += 1;
         }
     }
-    wanted.retain(|network, count| !spaces.is_nodes_own(network) && spaces.is_short(network, *count));
+    wanted.retain(|network, count| !spaces.is_node_local(network) && spaces.is_low_on_addresses(network, *count));
     wanted.into_keys().cloned().collect()
 }
 
 /// For each slot, a task that was given addresses: one that still has them, else the last that ran, else the last.
-type Former<'a> = BTreeMap<(ServiceId, Place), &'a Task>;
+type Predecessors<'a> = BTreeMap<(ServiceId, TaskSlot), &'a Task>;
 
 /// Those of the services of `tasks`.
-fn predecessors<'a>(view: &'a View, tasks: &[&Task]) -> Former<'a> {
+fn predecessors<'a>(view: &'a View, tasks: &[&Task]) -> Predecessors<'a> {
     let services: BTreeSet<_> = tasks.iter().map(|task| &task.service_id).collect();
     let all = services.into_iter().flat_map(|service| view.tasks_of_service(service));
     let rank = |task: &'a Task| (!has_ended(task), task.has_started(), task.age());
-    let mut former = Former::new();
+    let mut former = Predecessors::new();
     for task in all.map(|task| &**task).filter(|task| !task.networks.is_empty()) {
-        let place = (task.service_id.clone(), task.place());
+        let place = (task.service_id.clone(), task.task_slot());
         if former.get(&place).copied().is_none_or(|other| rank(other) < rank(task)) {
             former.insert(place, task);
         }
@@ -99,10 +103,10 @@ fn has_ended(task: &Task) -> bool {
 
 /// The node of the task `before`, if `task` may follow it there: it then needs no more addresses than that one has given up.
 /// Else another that has its balancers, as the scheduler will look for one when it refuses the first.
-fn home<'a>(view: &'a View, task: &Task, before: &Task) -> Option<&'a Node> {
+fn successor_node<'a>(view: &'a View, task: &Task, before: &Task) -> Option<&'a Node> {
     let node = view.node_of(before).filter(|_| has_ended(before) && !before.has_completed())?;
     let of_volumes = view.services().get(&task.service_id)?.volume_node(task.slot);
-    let rules = constraints::accepted(&task.spec.placement.constraints);
+    let rules = constraints::parse_stored(&task.spec.placement.constraints);
     let takes = |node: &Node| node.may_take_tasks() && rules.iter().all(|rule| rule.matches(node));
     if takes(node) && of_volumes.is_none_or(|id| id == node.id.as_str()) {
         return Some(node);
@@ -114,16 +118,16 @@ fn home<'a>(view: &'a View, task: &Task, before: &Task) -> Option<&'a Node> {
     if needs_room || of_volumes.is_some() || !task.node_id.is_empty() {
         return None;
     }
-    view.nodes().values().map(|other| &**other).find(|other| before.finds_balancers_on(other) && takes(other))
+    view.nodes().values().map(|other| &**other).find(|other| before.has_load_balancers_on(other) && takes(other))
 }
 
-/// All its addresses, or none. `follows` is the task before it, and the node that is its [`home`].
-fn networks(
+/// All its addresses, or none. `follows` is the task before it, and the node that is its [`successor_node`].
+fn allocate_task_addresses(
     task: &Task,
     follows: Option<(&Task, &Node)>,
     endpoint: &Endpoint,
     ingress: Option<&NetworkId>,
-    spaces: &mut Spaces,
+    spaces: &mut AddressSpaces,
 ) -> Result<Vec<NetworkAttachment>, String> {
     let mut wanted: Vec<(NetworkId, Vec<String>)> = Vec::new();
     for network in &task.spec.networks {
@@ -148,7 +152,7 @@ fn networks(
         match address {
             Ok(address) => taken.push(NetworkAttachment { network_id, address, aliases }),
             Err(reason) => {
-                taken.iter().for_each(|t| spaces.free_of_task(&t.network_id, &t.address));
+                taken.iter().for_each(|t| spaces.free_task_address(&t.network_id, &t.address));
                 return Err(reason);
             }
         }
@@ -157,12 +161,12 @@ fn networks(
 }
 
 /// Gives each single container its address: the one it asked for, or the next.
-pub(super) fn allocate_attachments(view: &View, spaces: &mut Spaces, decision: &mut Decision) {
+pub(super) fn allocate_attachments(view: &View, spaces: &mut AddressSpaces, decision: &mut Decision) {
     for attachment in view.attachments().values().filter(|a| !a.is_allocated()) {
         let outcome = if attachment.address.is_empty() {
             spaces.take(&attachment.network_id)
         } else {
-            spaces.take_this(&attachment.network_id, &attachment.address)
+            spaces.take_specific(&attachment.network_id, &attachment.address)
         };
         let mut changed = Attachment::clone(attachment);
         match outcome {

@@ -29,11 +29,11 @@ const HTTPS_PORT: u16 = 443;
 /// cfssl's profile with which another root is certified; swarmkit's name for it.
 const ROOT_PROFILE: &str = "CA";
 /// An authority (RFC 5280, 4.2.1.9) that certifies nodes and no other authorities, DER in hexadecimal digits.
-const IS_ROOT: [(&str, &str); 1] = [("2.5.29.19", "30060101ff020100")];
+const CA_BASIC_CONSTRAINTS: [(&str, &str); 1] = [("2.5.29.19", "30060101ff020100")];
 
 /// How a manager reaches them.
 #[derive(Clone)]
-pub(crate) struct Outside {
+pub(crate) struct ExternalCaClient {
     /// The client's TLS identity; `None` before it has a certificate.
     pub tls: Option<Arc<Tls>>,
     /// Looks their names up.
@@ -72,7 +72,7 @@ struct Extension {
 /// What it answers.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct SignAnswer {
+struct SignResponse {
     success: bool,
     result: Option<SignResult>,
     errors: Vec<SignError>,
@@ -92,11 +92,11 @@ struct SignError {
 
 impl SignRequest {
     /// For a certificate of `node`.
-    pub(super) fn of_node(csr: &str, node: &Caller) -> Self {
-        let unit = transport::unit_of(node.role).to_owned();
+    pub(super) fn for_node(csr: &str, node: &Caller) -> Self {
+        let unit = transport::organizational_unit(node.role).to_owned();
         let names = BTreeMap::from([("OU", unit), ("O", node.cluster_id.clone())]);
         Self {
-            hosts: super::issue::names_of(node),
+            hosts: super::issue::subject_alt_names(node),
             certificate_request: csr.to_owned(),
             subject: Some(Subject { common_name: node.node_id.to_string(), names: vec![names] }),
             profile: "",
@@ -105,8 +105,8 @@ impl SignRequest {
     }
 
     /// For a certificate of another root, whose name is in the request.
-    pub(super) fn of_root(csr: &str) -> Self {
-        let extensions = IS_ROOT.map(|(id, value)| Extension { id, critical: true, value });
+    pub(super) fn for_root(csr: &str) -> Self {
+        let extensions = CA_BASIC_CONSTRAINTS.map(|(id, value)| Extension { id, critical: true, value });
         Self {
             hosts: Vec::new(),
             certificate_request: csr.to_owned(),
@@ -121,7 +121,7 @@ impl SignRequest {
 ///
 /// # Errors
 /// Why it cannot be asked.
-pub(crate) fn check_authority(authority: &ExternalCa) -> Result<(), String> {
+pub(crate) fn validate_external_ca(authority: &ExternalCa) -> Result<(), String> {
     let url = &authority.url;
     if ExternalCaProtocol::try_from(authority.protocol).is_err() {
         return Err(format!("the external CA at {url} has a protocol that this release does not know"));
@@ -138,19 +138,19 @@ pub(crate) fn check_authority(authority: &ExternalCa) -> Result<(), String> {
 }
 
 /// Sets the current root on CAs that have no certificate, so that they are not mistaken for CAs of a later root.
-pub(crate) fn name_roots(spec: &mut ClusterSpec, present: &RootCa) {
+pub(crate) fn fill_in_ca_certs(spec: &mut ClusterSpec, present: &RootCa) {
     for authority in spec.external_cas.iter_mut().filter(|authority| authority.ca_cert.is_empty()) {
         authority.ca_cert.clone_from(&present.cert_pem);
     }
 }
 
 /// Those that sign with the key of `root`, by their URLs.
-pub(crate) fn authorities<'a>(spec: &'a ClusterSpec, root: &RootCa) -> Vec<&'a str> {
+pub(crate) fn external_ca_urls<'a>(spec: &'a ClusterSpec, root: &RootCa) -> Vec<&'a str> {
     let is_its = |authority: &&ExternalCa| digest_of(&authority.ca_cert).is_ok_and(|digest| digest == root.cert_digest);
     spec.external_cas.iter().filter(is_its).map(|authority| authority.url.as_str()).collect()
 }
 
-impl Outside {
+impl ExternalCaClient {
     /// Has one of the authorities at `urls` sign for a node, the first that does. They have the key of `root`, and answer
     /// with a certificate of one in `trusted_pem`.
     ///
@@ -165,7 +165,7 @@ impl Outside {
         node: &Caller,
     ) -> Result<String, CaError> {
         let check = |signed: &str| check_signed(signed, &root.cert_pem, csr, node, self.clock.now());
-        self.first_of(urls, trusted_pem, &SignRequest::of_node(csr, node), check).await
+        self.try_each_ca(urls, trusted_pem, &SignRequest::for_node(csr, node), check).await
     }
 
     /// Has one of them certify another root.
@@ -174,10 +174,10 @@ impl Outside {
     /// As [`Self::sign_node`].
     pub(super) async fn sign_root(&self, urls: &[&str], trusted_pem: &[u8], csr: &str) -> Result<String, CaError> {
         // The result is verified later, together with the rest of the chain.
-        self.first_of(urls, trusted_pem, &SignRequest::of_root(csr), |_| Ok(())).await
+        self.try_each_ca(urls, trusted_pem, &SignRequest::for_root(csr), |_| Ok(())).await
     }
 
-    async fn first_of(
+    async fn try_each_ca(
         &self,
         urls: &[&str],
         trusted_pem: &[u8],
@@ -186,7 +186,10 @@ impl Outside {
     ) -> Result<String, CaError> {
         let mut failures = Vec::new();
         for url in urls {
-            let asked = self.clock.limit(self.timing.connect(), self.ask(url, trusted_pem, request)).await;
+            let asked = self
+                .clock
+                .timeout(self.timing.connect_timeout(), self.post_sign_request(url, trusted_pem, request))
+                .await;
             let answer = asked.unwrap_or_else(|_| Err("no answer in time".to_owned()));
             match answer.and_then(|signed| check(&signed).map(|()| signed)) {
                 Ok(signed) => return Ok(signed),
@@ -199,7 +202,7 @@ impl Outside {
         Err(CaError::External(failures.join("; ")))
     }
 
-    async fn ask(&self, url: &str, trusted_pem: &[u8], request: &SignRequest) -> Result<String, String> {
+    async fn post_sign_request(&self, url: &str, trusted_pem: &[u8], request: &SignRequest) -> Result<String, String> {
         let uri: Uri = url.parse().map_err(|error| format!("not a URL: {error}"))?;
         let host = https::host_of(&uri);
         let found: Vec<IpAddr> = match host.parse() {
@@ -207,21 +210,21 @@ impl Outside {
             Err(_) => self.machine.look_up(host).await.map_err(|error| error.to_string())?,
         };
         let address = found.first().ok_or_else(|| format!("{host} has no address"))?;
-        let tls = transport::outside_client(self.tls.as_deref(), trusted_pem, &self.clock);
+        let tls = transport::external_client(self.tls.as_deref(), trusted_pem, &self.clock);
         let tls = tls.map_err(|error| crate::error::chain(&error))?;
         let json = serde_json::to_vec(request).map_err(|error| error.to_string())?;
         let to = SocketAddr::new(*address, uri.port_u16().unwrap_or(HTTPS_PORT));
         let (status, body) = https::post(to, &uri, tls, json).await.map_err(|error| crate::error::chain(&error))?;
-        read(status, &body)
+        parse_sign_response(status, &body)
     }
 }
 
 /// The certificate in an answer.
-fn read(status: StatusCode, body: &[u8]) -> Result<String, String> {
-    let answer = serde_json::from_slice::<SignAnswer>(body);
-    let said = |answer: &SignAnswer| answer.errors.iter().map(|error| error.message.clone()).collect::<Vec<_>>();
+fn parse_sign_response(status: StatusCode, body: &[u8]) -> Result<String, String> {
+    let answer = serde_json::from_slice::<SignResponse>(body);
+    let said = |answer: &SignResponse| answer.errors.iter().map(|error| error.message.clone()).collect::<Vec<_>>();
     match answer {
-        Ok(SignAnswer { success: true, result: Some(result), .. }) if status == StatusCode::OK => {
+        Ok(SignResponse { success: true, result: Some(result), .. }) if status == StatusCode::OK => {
             Ok(result.certificate)
         }
         Ok(answer) if !said(&answer).is_empty() => Err(said(&answer).join(", ")),
@@ -253,7 +256,7 @@ fn check_signed(signed: &str, root_pem: &[u8], csr: &str, node: &Caller, now: Sy
         let known = names.iter().flat_map(|names| &names.value.general_names);
         known.into_iter().any(|known| matches!(known, GeneralName::DNSName(known) if *known == name))
     };
-    if let Some(missing) = super::issue::names_of(node).iter().find(|name| !has(name)) {
+    if let Some(missing) = super::issue::subject_alt_names(node).iter().find(|name| !has(name)) {
         return Err(format!("its certificate lacks the name {missing}"));
     }
     let root = CertificateDer::from_pem_slice(root_pem).map_err(|_| "the root certificate is not PEM".to_owned())?;
@@ -276,7 +279,7 @@ mod tests {
 
     #[test]
     fn cfssl_is_asked_as_swarmkit_asks_it() {
-        let asked = SignRequest::of_node("csr", &node("n", NodeRole::Manager, "c"));
+        let asked = SignRequest::for_node("csr", &node("n", NodeRole::Manager, "c"));
         let expected = serde_json::json!({
             "hosts": ["n", "swarm-worker", "swarm-manager"],
             "certificate_request": "csr",
@@ -287,7 +290,7 @@ mod tests {
 
     #[test]
     fn only_a_certificate_is_an_answer() {
-        let answer = |status, text: &str| read(status, text.as_bytes());
+        let answer = |status, text: &str| parse_sign_response(status, text.as_bytes());
         let signed = r#"{"success":true,"result":{"certificate":"pem"},"errors":[],"messages":[]}"#;
         assert_eq!(answer(StatusCode::OK, signed), Ok("pem".to_owned()));
         let refused = r#"{"success":false,"result":null,"errors":[{"code":5300,"message":"policy"}],"messages":[]}"#;
@@ -332,13 +335,16 @@ mod tests {
             |url: &str, ca_cert: &[u8]| ExternalCa { url: url.into(), ca_cert: ca_cert.to_vec(), ..Default::default() };
         let external_cas = vec![named("https://a/", b""), named("https://b/", &next.cert_pem)];
         let mut spec = ClusterSpec { external_cas, ..ClusterSpec::default() };
-        assert!(authorities(&spec, &present).is_empty());
-        name_roots(&mut spec, &present);
-        name_roots(&mut spec, &next);
-        assert_eq!((authorities(&spec, &present), authorities(&spec, &next)), (vec!["https://a/"], vec!["https://b/"]));
-        assert!(spec.external_cas.iter().all(|authority| check_authority(authority).is_ok()));
+        assert!(external_ca_urls(&spec, &present).is_empty());
+        fill_in_ca_certs(&mut spec, &present);
+        fill_in_ca_certs(&mut spec, &next);
+        assert_eq!(
+            (external_ca_urls(&spec, &present), external_ca_urls(&spec, &next)),
+            (vec!["https://a/"], vec!["https://b/"])
+        );
+        assert!(spec.external_cas.iter().all(|authority| validate_external_ca(authority).is_ok()));
         for wrong in [named("http://a/", b""), named("a", b""), named("https://a", b"x"), named("", b"")] {
-            assert!(check_authority(&wrong).is_err(), "{wrong:?}");
+            assert!(validate_external_ca(&wrong).is_err(), "{wrong:?}");
         }
     }
 }

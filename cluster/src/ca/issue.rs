@@ -80,7 +80,7 @@ pub(super) fn cross_sign(next_pem: &[u8], present: &RootKey, now: SystemTime) ->
 ///
 /// # Errors
 /// As [`cross_sign`].
-pub(super) fn request_of_root(root: &RootKey) -> Result<String, CaError> {
+pub(super) fn root_csr(root: &RootKey) -> Result<String, CaError> {
     let given = |source: rcgen::Error| CaError::GivenRoot(source.to_string());
     let mut params = CertificateParams::default();
     params.distinguished_name = subject_of(root.cert_pem.as_bytes())?;
@@ -128,10 +128,10 @@ pub fn sign_node(
     let key = KeyPair::from_pem(&root.key_pem).map_err(error)?;
     let issuer = Issuer::from_ca_cert_pem(&root.cert_pem, key).map_err(error)?;
 
-    let mut params = CertificateParams::new(names_of(node)).map_err(error)?;
+    let mut params = CertificateParams::new(subject_alt_names(node)).map_err(error)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, node.cluster_id.clone());
-    params.distinguished_name.push(DnType::OrganizationalUnitName, crate::transport::unit_of(node.role));
+    params.distinguished_name.push(DnType::OrganizationalUnitName, crate::transport::organizational_unit(node.role));
     params.distinguished_name.push(DnType::CommonName, node.node_id.clone());
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -144,8 +144,8 @@ pub fn sign_node(
 }
 
 /// What a node's certificate is valid for, beside its subject.
-pub(super) fn names_of(node: &Caller) -> Vec<String> {
-    let unit = |role| crate::transport::unit_of(role).to_owned();
+pub(super) fn subject_alt_names(node: &Caller) -> Vec<String> {
+    let unit = |role| crate::transport::organizational_unit(role).to_owned();
     let manager = (node.role == NodeRole::Manager).then(|| unit(NodeRole::Manager));
     [node.node_id.to_string(), unit(NodeRole::Worker)].into_iter().chain(manager).collect()
 }
@@ -165,12 +165,12 @@ mod tests {
 
     use super::*;
     use crate::ca::{NODE_VALIDITY, NodeKey};
-    use crate::env::Surroundings;
+    use crate::env::AgentEnv;
     use crate::transport::{Credentials, identity_of};
 
     #[test]
     fn a_signed_certificate_names_its_node_and_works_for_tls() {
-        let clock = Surroundings::system().clock;
+        let clock = AgentEnv::system().clock;
         let now = clock.now();
         let root = new_root(now).unwrap();
         let key = NodeKey::generate().unwrap();
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn a_certificate_that_could_not_be_used_replaces_none() {
-        let clock = Surroundings::system().clock;
+        let clock = AgentEnv::system().clock;
         let now = clock.now();
         let (root, key) = (new_root(now).unwrap(), NodeKey::generate().unwrap());
         let own = Caller { node_id: "n1".into(), role: NodeRole::Worker, cluster_id: "c1".into(), addr: None };

@@ -11,15 +11,20 @@ mod token_auth;
 mod unlock;
 
 pub(crate) use self::token_auth::is_spent;
-pub(crate) use external::{Outside, authorities, check_authority, name_roots};
+pub(crate) use external::{ExternalCaClient, external_ca_urls, fill_in_ca_certs, validate_external_ca};
 pub(crate) use issue::ROOT_VALIDITY;
 pub use issue::{RootKey, new_root, sign_node};
-pub(crate) use renew::{check_current, check_issued, renewal_due, trouble, validity};
+pub(crate) use renew::{check_current, check_issued, renewal_due, validity, validity_error};
 pub use request::NodeKey;
-pub(crate) use request::{Application, Issued, fetch_root, request_certificate};
+pub(crate) use request::{IssuedCertificate, JoinParams, fetch_root, request_certificate};
 pub use rotation::name_and_key;
-pub(crate) use rotation::{Certified, Succession, asked_authority, certified, standing, succeeded};
-pub(crate) use server::{CaService, issue_own, longest_validity, new_authority, new_node, refuse_until};
+pub(crate) use rotation::{
+    ExternalSignatures, RootRotationReconciler, node_trust_status, request_external_signatures, requested_root_ca,
+    start_rotation,
+};
+pub(crate) use server::{
+    CaService, blacklist_expiry, longest_validity, new_authority, new_node, self_issue_certificate,
+};
 pub(crate) use token::{JoinToken, digest_of, new_secret};
 pub(crate) use unlock::UnlockKey;
 

@@ -33,17 +33,17 @@ pub(crate) fn validity(chain_pem: &[u8]) -> Result<Range<SystemTime>, CaError> {
 }
 
 /// A user-facing reason why a certificate with this validity cannot be used at `now`, if any.
-pub(crate) fn trouble(validity: &Range<SystemTime>, now: SystemTime) -> Option<String> {
+pub(crate) fn validity_error(validity: &Range<SystemTime>, now: SystemTime) -> Option<String> {
     match now {
         now if now >= validity.end => Some(format!(
             "the node's certificate expired at {} (it is {} now): leave the swarm and join it again",
-            written(validity.end),
-            written(now)
+            format_rfc3339(validity.end),
+            format_rfc3339(now)
         )),
         now if now < validity.start => Some(format!(
             "the node's certificate is valid from {} on (it is {} now): set the clock of this node right",
-            written(validity.start),
-            written(now)
+            format_rfc3339(validity.start),
+            format_rfc3339(now)
         )),
         _ => None,
     }
@@ -57,7 +57,11 @@ pub(crate) fn check_current(chain_pem: &[u8], now: SystemTime) -> Result<(), CaE
     let validity = validity(chain_pem)?;
     match validity.contains(&now) {
         true => Ok(()),
-        false => Err(CaError::Clock { from: written(validity.start), until: written(validity.end), now: written(now) }),
+        false => Err(CaError::Clock {
+            from: format_rfc3339(validity.start),
+            until: format_rfc3339(validity.end),
+            now: format_rfc3339(now),
+        }),
     }
 }
 
@@ -82,7 +86,7 @@ pub(crate) fn check_issued(
     transport::verify(root_pem, chain_pem, clock.now()).map_err(refused)
 }
 
-fn written(time: SystemTime) -> String {
+fn format_rfc3339(time: SystemTime) -> String {
     let time = OffsetDateTime::from(time).replace_nanosecond(0);
     time.ok().and_then(|time| time.format(&Rfc3339).ok()).unwrap_or_default()
 }
@@ -96,19 +100,21 @@ pub(crate) fn renewal_due(validity: &Range<SystemTime>, chance: &dyn Chance) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::SystemChance;
+    use crate::env::SystemRng;
 
     #[test]
     fn a_certificate_of_another_time_is_named_with_both_times() {
         let start = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
         let validity = start..start + Duration::from_secs(3600);
-        assert_eq!(trouble(&validity, start), None);
+        assert_eq!(validity_error(&validity, start), None);
         assert_eq!(
-            trouble(&validity, validity.end).unwrap(),
+            validity_error(&validity, validity.end).unwrap(),
             "the node's certificate expired at 2001-09-09T02:46:40Z (it is 2001-09-09T02:46:40Z now): leave the swarm \
              and join it again"
         );
-        assert!(trouble(&validity, SystemTime::UNIX_EPOCH).unwrap().ends_with("set the clock of this node right"));
+        assert!(
+            validity_error(&validity, SystemTime::UNIX_EPOCH).unwrap().ends_with("set the clock of this node right")
+        );
     }
 
     #[test]
@@ -116,7 +122,7 @@ mod tests {
         let start = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         let validity = start..start + Duration::from_secs(1000);
         for _ in 0..50 {
-            let due = renewal_due(&validity, &SystemChance).duration_since(start).unwrap();
+            let due = renewal_due(&validity, &SystemRng).duration_since(start).unwrap();
             assert!(due >= Duration::from_secs(500) && due <= Duration::from_secs(800));
         }
     }

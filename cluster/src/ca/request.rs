@@ -43,7 +43,7 @@ impl NodeKey {
 
 /// What a manager answered to a request.
 #[derive(Debug, Clone)]
-pub(crate) struct Issued {
+pub(crate) struct IssuedCertificate {
     /// The id of this node.
     pub node_id: String,
     /// The role of the token.
@@ -66,7 +66,7 @@ pub(crate) async fn fetch_root(
 ) -> Result<Vec<u8>, CaError> {
     let channel = channel_with(addr, timing, clock, bootstrap_client(clock)?)?;
     let call = CaClient::new(channel).get_root_ca(GetRootCaRequest {}).await;
-    let root = call.map_err(|status| refused(addr, &status))?.into_inner().cert_pem;
+    let root = call.map_err(|status| to_ca_error(addr, &status))?.into_inner().cert_pem;
     // Any additional certificate would be trusted too, although the token does not cover it.
     let is_one = CertificateDer::pem_slice_iter(&root).count() == 1;
     if !is_one || digest_of(&root)? != token.digest {
@@ -77,7 +77,7 @@ pub(crate) async fn fetch_root(
 
 /// What a node brings to get its first certificate.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Application {
+pub(crate) struct JoinParams {
     /// The join token.
     pub token: String,
     /// The availability that it wants.
@@ -94,24 +94,29 @@ pub(crate) async fn request_certificate(
     channel: Channel,
     addr: &str,
     key: &NodeKey,
-    application: Application,
+    application: JoinParams,
     timing: Timing,
-) -> Result<Issued, CaError> {
+) -> Result<IssuedCertificate, CaError> {
     let mut request = tonic::Request::new(IssueCertificateRequest {
         csr_pem: key.request_pem.clone().into_bytes(),
         token: application.token,
         availability: application.availability.into(),
         unable_to_manage: application.unable_to_manage,
     });
-    request.set_timeout(timing.request() + timing.leader_wait());
+    request.set_timeout(timing.request_timeout() + timing.leader_wait_timeout());
     let call = CaClient::new(channel).issue_certificate(request).await;
-    let answer = call.map_err(|status| refused(addr, &status))?.into_inner();
+    let answer = call.map_err(|status| to_ca_error(addr, &status))?.into_inner();
     let role = answer.role();
-    Ok(Issued { node_id: answer.node_id, role, chain_pem: answer.cert_chain_pem, cluster_id: answer.cluster_id })
+    Ok(IssuedCertificate {
+        node_id: answer.node_id,
+        role,
+        chain_pem: answer.cert_chain_pem,
+        cluster_id: answer.cluster_id,
+    })
 }
 
-fn refused(addr: &str, status: &Status) -> CaError {
-    let reason = crate::transport::explain(status);
+fn to_ca_error(addr: &str, status: &Status) -> CaError {
+    let reason = crate::transport::describe_status(status);
     match status.code() {
         Code::Unavailable | Code::Unknown | Code::DeadlineExceeded | Code::Cancelled => {
             CaError::Unreachable { addr: addr.to_owned(), reason }

@@ -8,14 +8,14 @@ use rustls_pki_types::pem::PemObject;
 use skep_common::duration::nanoseconds;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::issue::{cross_sign, request_of_root};
+use super::issue::{cross_sign, root_csr};
 use super::{
-    CaError, JoinToken, NODE_VALIDITY_MIN, NodeKey, Outside, RootKey, authorities, digest_of, new_root, new_secret,
-    sign_node,
+    CaError, ExternalCaClient, JoinToken, NODE_VALIDITY_MIN, NodeKey, RootKey, digest_of, external_ca_urls, new_root,
+    new_secret, sign_node,
 };
 use crate::api::{JoinTokens, RootCa, RotateRoot};
 use crate::model::{Cluster, Node, NodeAuthority, NodeRole};
-use crate::reconciler::{Brain, Decision, IdSource};
+use crate::reconciler::{Decision, IdSource, Reconciler};
 use crate::store::{View, update};
 use crate::transport;
 use crate::transport::Caller;
@@ -24,7 +24,7 @@ use crate::transport::Caller;
 ///
 /// # Errors
 /// If the certificate cannot be read.
-pub(super) fn authority(root: RootKey) -> Result<RootCa, CaError> {
+pub(super) fn root_ca_from_key(root: RootKey) -> Result<RootCa, CaError> {
     let cert_digest = digest_of(root.cert_pem.as_bytes())?;
     let token = || JoinToken { digest: cert_digest.clone(), secret: new_secret() }.to_string();
     let join_tokens = Some(JoinTokens { worker: token(), manager: token() });
@@ -36,9 +36,9 @@ pub(super) fn authority(root: RootKey) -> Result<RootCa, CaError> {
 ///
 /// # Errors
 /// If what is given is not one root certificate with its key.
-pub(crate) fn asked_authority(asked: &RotateRoot, now: SystemTime) -> Result<RootCa, CaError> {
+pub(crate) fn requested_root_ca(asked: &RotateRoot, now: SystemTime) -> Result<RootCa, CaError> {
     if asked.cert_pem.is_empty() && asked.key_pem.is_empty() {
-        return authority(new_root(now)?);
+        return root_ca_from_key(new_root(now)?);
     }
     let text = |pem: &[u8], what: &str| {
         let text = String::from_utf8(pem.to_vec()).map_err(|_| CaError::GivenRoot(format!("{what} is not PEM")))?;
@@ -48,14 +48,14 @@ pub(crate) fn asked_authority(asked: &RotateRoot, now: SystemTime) -> Result<Roo
     let root =
         RootKey { cert_pem: text(&asked.cert_pem, "the certificate")?, key_pem: text(&asked.key_pem, "the key")? };
     match CertificateDer::pem_slice_iter(root.cert_pem.as_bytes()).filter(Result::is_ok).count() {
-        1 => authority(root),
+        1 => root_ca_from_key(root),
         count => Err(CaError::GivenRoot(format!("there has to be one certificate in the file, not {count}"))),
     }
 }
 
 /// What external CAs have signed for a root rotation. They are called before the rotation is committed.
 #[derive(Debug, Default)]
-pub(crate) struct Certified {
+pub(crate) struct ExternalSignatures {
     /// A certificate of no node, signed with the next root's key.
     trial: Option<String>,
     /// The next root's certificate as the present one signs it, and the digest of that one.
@@ -66,21 +66,21 @@ pub(crate) struct Certified {
 ///
 /// # Errors
 /// If none has signed, or there is none.
-pub(crate) async fn certified(
+pub(crate) async fn request_external_signatures(
     cluster: &Cluster,
     next: &RootCa,
-    outside: Option<&Outside>,
-) -> Result<Certified, CaError> {
-    let Some(present) = &cluster.root_ca else { return Ok(Certified::default()) };
+    outside: Option<&ExternalCaClient>,
+) -> Result<ExternalSignatures, CaError> {
+    let Some(present) = &cluster.root_ca else { return Ok(ExternalSignatures::default()) };
     let trusted = [present.cert_pem.as_slice(), &next.cert_pem].concat();
     let trial = match next.key_pem.is_empty() {
         true => {
-            let (urls, outside) = (authorities(&cluster.spec, next), outside.ok_or(CaError::NoSigner)?);
+            let (urls, outside) = (external_ca_urls(&cluster.spec, next), outside.ok_or(CaError::NoSigner)?);
             if urls.is_empty() {
                 return Err(CaError::GivenRoot("its key is not given, and no external CA is named that has it".into()));
             }
             let csr = NodeKey::generate()?.request_pem;
-            Some(outside.sign_node(&urls, &trusted, next, &csr, &nobody()).await?)
+            Some(outside.sign_node(&urls, &trusted, next, &csr, &trial_identity()).await?)
         }
         false => None,
     };
@@ -92,26 +92,26 @@ pub(crate) async fn certified(
             return Err(CaError::GivenRoot(words.into()));
         }
         true => {
-            let (urls, outside) = (authorities(&cluster.spec, present), outside.ok_or(CaError::NoSigner)?);
+            let (urls, outside) = (external_ca_urls(&cluster.spec, present), outside.ok_or(CaError::NoSigner)?);
             if urls.is_empty() {
                 return Err(CaError::NoSigner);
             }
-            let signed = outside.sign_root(&urls, &trusted, &request_of_root(&key(next)?)?).await?;
+            let signed = outside.sign_root(&urls, &trusted, &root_csr(&to_root_key(next)?)?).await?;
             Some((present.cert_digest.clone(), format!("{}\n", signed.trim())))
         }
         false => None,
     };
-    Ok(Certified { trial, next })
+    Ok(ExternalSignatures { trial, next })
 }
 
 /// The swarm's authority while `next` takes the place of its root. Asking for the present root ends a rotation.
 ///
 /// # Errors
 /// If a certificate signed by `next` would be rejected by a node that trusts only one of the two roots.
-pub(crate) fn succeeded(
+pub(crate) fn start_rotation(
     present: RootCa,
     next: RootCa,
-    certified: &Certified,
+    certified: &ExternalSignatures,
     now: SystemTime,
 ) -> Result<RootCa, CaError> {
     let succeeded = if present.cert_digest == next.cert_digest {
@@ -119,25 +119,25 @@ pub(crate) fn succeeded(
         RootCa { rotation: None, key_pem: next.key_pem, ..present }
     } else {
         let cross_signed = match &certified.next {
-            _ if !present.key_pem.is_empty() => cross_sign(&next.cert_pem, &key(&present)?, now)?,
+            _ if !present.key_pem.is_empty() => cross_sign(&next.cert_pem, &to_root_key(&present)?, now)?,
             Some((by, signed)) if *by == present.cert_digest => signed.clone(),
             _ => return Err(CaError::NoSigner),
         };
-        present.followed_by(next, cross_signed.into_bytes())
+        present.with_next_root(next, cross_signed.into_bytes())
     };
-    try_out(&succeeded, certified, now)?;
+    verify_rotation(&succeeded, certified, now)?;
     Ok(succeeded)
 }
 
-fn nobody() -> Caller {
+fn trial_identity() -> Caller {
     Caller { node_id: "trial".into(), role: NodeRole::Worker, cluster_id: "trial".into(), addr: None }
 }
 
-fn try_out(root: &RootCa, certified: &Certified, now: SystemTime) -> Result<(), CaError> {
+fn verify_rotation(root: &RootCa, certified: &ExternalSignatures, now: SystemTime) -> Result<(), CaError> {
     let unusable = |error: &dyn std::error::Error| CaError::GivenRoot(crate::error::chain(error));
     let chain = match &certified.trial {
         Some(signed) => with_cross_signed(signed, root),
-        None => sign(root, &NodeKey::generate()?.request_pem, &nobody(), NODE_VALIDITY_MIN, now)
+        None => sign(root, &NodeKey::generate()?.request_pem, &trial_identity(), NODE_VALIDITY_MIN, now)
             .map_err(|error| unusable(&error))?,
     };
     for trusted in [&root.cert_pem, &root.signer().cert_pem] {
@@ -158,7 +158,7 @@ pub(super) fn sign(
     validity: std::time::Duration,
     now: SystemTime,
 ) -> Result<String, CaError> {
-    Ok(with_cross_signed(&sign_node(&key(root.signer())?, csr, node, validity, now)?, root))
+    Ok(with_cross_signed(&sign_node(&to_root_key(root.signer())?, csr, node, validity, now)?, root))
 }
 
 /// The chain of a certificate that the root which signs now has signed (PEM).
@@ -167,7 +167,7 @@ pub(super) fn with_cross_signed(signed: &str, root: &RootCa) -> String {
     format!("{}\n{}", signed.trim_end(), cross_signed.unwrap_or_default())
 }
 
-fn key(root: &RootCa) -> Result<RootKey, CaError> {
+fn to_root_key(root: &RootCa) -> Result<RootKey, CaError> {
     let text =
         |pem: &[u8]| String::from_utf8(pem.to_vec()).map_err(|_| CaError::Malformed { what: "the root certificate" });
     Ok(RootKey { cert_pem: text(&root.cert_pem)?, key_pem: text(&root.key_pem)? })
@@ -177,7 +177,7 @@ fn key(root: &RootCa) -> Result<RootKey, CaError> {
 ///
 /// # Errors
 /// If one of them cannot be read.
-pub(crate) fn standing(root_pem: &[u8], chain_pem: &[u8]) -> Result<NodeAuthority, CaError> {
+pub(crate) fn node_trust_status(root_pem: &[u8], chain_pem: &[u8]) -> Result<NodeAuthority, CaError> {
     let begin = super::validity(chain_pem)?.start;
     let mut standing = NodeAuthority::default();
     for root in CertificateDer::pem_slice_iter(root_pem) {
@@ -202,7 +202,7 @@ pub fn name_and_key(root_pem: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
 /// Until when the rotation waits for a node that has not followed, in nanoseconds since the epoch. An absent node must
 /// rejoin once its certificate has expired, whatever the root is.
 fn awaited_until_ns(cluster: &Cluster, node: &Node) -> i64 {
-    if node.has_come() && !node.is_down() {
+    if node.has_registered() && !node.is_down() {
         return i64::MAX;
     }
     let away_since_ns = node.status.since_ns.max(node.meta.created_at_ns);
@@ -210,9 +210,9 @@ fn awaited_until_ns(cluster: &Cluster, node: &Node) -> i64 {
 }
 
 /// Drops the former root once no node needs it. Decides again from the state alone, so that a new leader goes on.
-pub(crate) struct Succession;
+pub(crate) struct RootRotationReconciler;
 
-impl Brain for Succession {
+impl Reconciler for RootRotationReconciler {
     fn name(&self) -> &'static str {
         "succession"
     }
@@ -222,8 +222,8 @@ impl Brain for Succession {
         let Some(cluster) = view.cluster() else { return decision };
         let Some(root) = &cluster.root_ca else { return decision };
         let Some(next) = root.next() else { return decision };
-        let wanted = root.wanted();
-        let missing = view.nodes().values().filter(|node| !node.has_left() && !node.follows(&wanted));
+        let wanted = root.desired_node_authority();
+        let missing = view.nodes().values().filter(|node| !node.has_left() && !node.has_authority(&wanted));
         match missing.map(|node| awaited_until_ns(cluster, node)).max() {
             Some(i64::MAX) => {}
             Some(until_ns) if until_ns > now_ns => decision.wake(until_ns),
@@ -249,7 +249,7 @@ mod tests {
     use crate::store::create;
 
     fn made() -> RootCa {
-        asked_authority(&RotateRoot::default(), SystemTime::now()).unwrap()
+        requested_root_ca(&RotateRoot::default(), SystemTime::now()).unwrap()
     }
 
     fn certificate(root: &RootCa) -> String {
@@ -262,7 +262,7 @@ mod tests {
         let now = SystemTime::now();
         let (first, next) = (made(), made());
         let before = certificate(&first);
-        let both = succeeded(first.clone(), next.clone(), &Certified::default(), now).unwrap();
+        let both = start_rotation(first.clone(), next.clone(), &ExternalSignatures::default(), now).unwrap();
         let during = certificate(&both);
         let after = certificate(&next);
         let trusts = |root: &[u8], chain: &str| transport::verify(root, chain.as_bytes(), now).is_ok();
@@ -273,17 +273,17 @@ mod tests {
         ] {
             assert_eq!([&before, &during, &after].map(|chain| trusts(root, chain)), believes);
         }
-        assert_eq!(standing(&both.trusted_pem(), during.as_bytes()).unwrap(), both.wanted());
-        assert_eq!(standing(&first.cert_pem, before.as_bytes()).unwrap(), first.wanted());
-        assert_eq!(standing(&next.cert_pem, during.as_bytes()).unwrap(), next.wanted());
-        assert_eq!(standing(&first.cert_pem, during.as_bytes()).unwrap().signer, "", "not known here yet");
+        assert_eq!(node_trust_status(&both.trusted_pem(), during.as_bytes()).unwrap(), both.desired_node_authority());
+        assert_eq!(node_trust_status(&first.cert_pem, before.as_bytes()).unwrap(), first.desired_node_authority());
+        assert_eq!(node_trust_status(&next.cert_pem, during.as_bytes()).unwrap(), next.desired_node_authority());
+        assert_eq!(node_trust_status(&first.cert_pem, during.as_bytes()).unwrap().signer, "", "not known here yet");
 
         // Another one before the first has ended, and back again.
         let third = made();
-        let other = succeeded(both.clone(), third.clone(), &Certified::default(), now).unwrap();
+        let other = start_rotation(both.clone(), third.clone(), &ExternalSignatures::default(), now).unwrap();
         assert_eq!(other.next().unwrap(), &third);
         assert!(trusts(&first.cert_pem, &certificate(&other)));
-        assert_eq!(succeeded(other, first.clone(), &Certified::default(), now).unwrap(), first);
+        assert_eq!(start_rotation(other, first.clone(), &ExternalSignatures::default(), now).unwrap(), first);
     }
 
     #[test]
@@ -292,7 +292,8 @@ mod tests {
         let (present, given, other) = (made(), made(), made());
         let asked = |cert_pem: &[u8], key_pem: &[u8]| {
             let asked = RotateRoot { cert_pem: cert_pem.to_vec(), key_pem: key_pem.to_vec() };
-            asked_authority(&asked, now).and_then(|next| succeeded(present.clone(), next, &Certified::default(), now))
+            requested_root_ca(&asked, now)
+                .and_then(|next| start_rotation(present.clone(), next, &ExternalSignatures::default(), now))
         };
         let taken = asked(given.cert_pem.trim_ascii(), &given.key_pem).unwrap();
         assert_eq!(taken.next().unwrap().cert_digest, given.cert_digest);
@@ -315,27 +316,32 @@ mod tests {
     #[test]
     fn the_former_root_goes_when_the_last_node_has_followed() {
         let (first, next) = (made(), made());
-        let both = succeeded(first.clone(), next.clone(), &Certified::default(), SystemTime::now()).unwrap();
+        let both =
+            start_rotation(first.clone(), next.clone(), &ExternalSignatures::default(), SystemTime::now()).unwrap();
         let node = |id: &str, authority| Node { id: id.into(), authority, ..Node::default() };
         let decided = |others: Option<NodeAuthority>| {
             let cluster = Cluster { id: "c".into(), root_ca: Some(both.clone()), ..Cluster::default() };
-            let actions = vec![create(cluster), create(node("a", Some(both.wanted()))), create(node("b", others))];
+            let actions = vec![
+                create(cluster),
+                create(node("a", Some(both.desired_node_authority()))),
+                create(node("b", others)),
+            ];
             let mut view = View::default();
             view.apply(&crate::api::StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
-            let decision = Succession.decide(&view, 2, &mut String::new);
+            let decision = RootRotationReconciler.decide(&view, 2, &mut String::new);
             for actions in decision.changes {
                 view.apply(&crate::api::StoreTransaction { actions, time_ns: 2, ..Default::default() }, 2).unwrap();
             }
             view.cluster().unwrap().root_ca.clone().unwrap()
         };
         assert_eq!(decided(None), both);
-        assert_eq!(decided(Some(first.wanted())), both);
-        assert_eq!(decided(Some(both.wanted())), next);
+        assert_eq!(decided(Some(first.desired_node_authority())), both);
+        assert_eq!(decided(Some(both.desired_node_authority())), next);
     }
 
     #[test]
     fn who_is_away_is_waited_for_until_its_certificate_has_expired() {
-        let both = succeeded(made(), made(), &Certified::default(), SystemTime::now()).unwrap();
+        let both = start_rotation(made(), made(), &ExternalSignatures::default(), SystemTime::now()).unwrap();
         let cluster = Cluster { id: "c".into(), root_ca: Some(both), ..Cluster::default() };
         let valid_ns = nanoseconds(crate::ca::longest_validity(&cluster));
         let decide = |state, since_ns, now_ns| {
@@ -343,7 +349,7 @@ mod tests {
             let node = Node { id: "n".into(), status, ..Node::default() };
             let (actions, mut view) = (vec![create(cluster.clone()), create(node)], View::default());
             view.apply(&crate::api::StoreTransaction { actions, time_ns: 5, ..Default::default() }, 1).unwrap();
-            let decision = Succession.decide(&view, now_ns, &mut String::new);
+            let decision = RootRotationReconciler.decide(&view, now_ns, &mut String::new);
             (decision.changes.len(), decision.wake_at)
         };
         assert_eq!(decide(NodeState::Down, 7, 8), (0, Some(7 + valid_ns)));

@@ -8,16 +8,16 @@ use std::time::{Duration, Instant, SystemTime};
 use skep_common::duration;
 use tonic::{Code, Request, Response, Status};
 
-use super::token_auth::entry;
-use super::{CaError, NodeKey, Outside, authorities, new_root, rotation};
+use super::token_auth::validate_join_token;
+use super::{CaError, ExternalCaClient, NodeKey, external_ca_urls, new_root, rotation};
 use crate::api::{
     GetRootCaRequest, GetRootCaResponse, IssueCertificateRequest, IssueCertificateResponse, ca_server::Ca,
 };
-use crate::env::Surroundings;
-use crate::error::{Error, chain, status, was_removed};
+use crate::env::AgentEnv;
+use crate::error::{Error, chain, node_removed_message, status};
 use crate::model::{Cluster, Node, NodeAvailability, NodeRole, NodeSpec, NodeStatus};
 use crate::store::{ProposeError, Store, View, create, update};
-use crate::transport::{Caller, Complaints, Peer};
+use crate::transport::{Caller, LogThrottle, Peer};
 
 /// First certificates within [`RATE_WINDOW`]; a flood of joins would fill the log with nodes.
 const RATE_MAX: usize = 200;
@@ -28,23 +28,23 @@ const ATTEMPTS: usize = 20;
 /// The service `Ca`.
 pub(crate) struct CaService {
     store: Arc<dyn Store>,
-    surroundings: Surroundings,
+    surroundings: AgentEnv,
     root: Vec<u8>,
-    outside: Option<Outside>,
+    outside: Option<ExternalCaClient>,
     recent: Mutex<VecDeque<Instant>>,
-    complaints: Complaints,
+    complaints: LogThrottle,
 }
 
 impl CaService {
     /// Issues with the root key in `store`. `root` (PEM) is what this manager trusts; it is served while the store is
     /// still empty.
-    pub(crate) fn new(store: Arc<dyn Store>, surroundings: Surroundings, root: Vec<u8>) -> Self {
-        let complaints = Complaints::new(surroundings.clock.clone());
+    pub(crate) fn new(store: Arc<dyn Store>, surroundings: AgentEnv, root: Vec<u8>) -> Self {
+        let complaints = LogThrottle::new(surroundings.clock.clone());
         Self { store, surroundings, root, outside: None, recent: Mutex::default(), complaints }
     }
 
     /// With a way to authorities outside of the swarm.
-    pub(crate) fn with_outside(self, outside: Outside) -> Self {
+    pub(crate) fn with_external_ca(self, outside: ExternalCaClient) -> Self {
         Self { outside: Some(outside), ..self }
     }
 
@@ -52,7 +52,7 @@ impl CaService {
         self.store.view().cluster().cloned().ok_or_else(|| Status::unavailable("the swarm is being set up; try again"))
     }
 
-    fn limit(&self) -> Result<(), Status> {
+    fn check_join_rate(&self) -> Result<(), Status> {
         let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.surroundings.clock.instant();
         while recent.front().is_some_and(|at| now.saturating_duration_since(*at) > RATE_WINDOW) {
@@ -67,7 +67,7 @@ impl CaService {
 
     /// Admits a new node: its object and the use of its token are committed together. Also returns its certificate,
     /// without which it could never connect.
-    async fn first(
+    async fn admit_new_node(
         &self,
         request: &IssueCertificateRequest,
         csr: &str,
@@ -77,12 +77,13 @@ impl CaService {
         let mut is_counted = false;
         for _ in 0..ATTEMPTS {
             let cluster = self.cluster()?;
-            let entry = entry(&cluster, &request.token, clock.now_ns()).map_err(|error| self.refuse(&error, &peer))?;
+            let entry = validate_join_token(&cluster, &request.token, clock.now_ns())
+                .map_err(|error| self.reject_join(&error, &peer))?;
             if entry.role == NodeRole::Manager && !request.unable_to_manage.is_empty() {
                 return Err(Status::failed_precondition(request.unable_to_manage.clone()));
             }
             if !std::mem::replace(&mut is_counted, true) {
-                self.limit()?;
+                self.check_join_rate()?;
             }
             let node = Caller {
                 node_id: self.surroundings.chance.id().into(),
@@ -109,19 +110,19 @@ impl CaService {
         signed.map_err(|error| status(Code::Internal, error.kind(), chain(&error)))
     }
 
-    fn refuse(&self, error: &CaError, peer: &Option<Peer>) -> Status {
+    fn reject_join(&self, error: &CaError, peer: &Option<Peer>) -> Status {
         let (addr, reason) = (peer.as_ref().and_then(|peer| peer.addr), error.to_string());
-        if let Some(unsaid) = self.complaints.unsaid(addr, &reason) {
+        if let Some(unsaid) = self.complaints.should_log(addr, &reason) {
             let from = addr.map(|addr| addr.to_string());
             tracing::warn!(from, reason, unsaid, "rejected a node's join request");
         }
         Status::invalid_argument(reason)
     }
 
-    fn renewal(&self, cluster: &Cluster, caller: &Caller) -> Result<Caller, Status> {
+    fn renewal_identity(&self, cluster: &Cluster, caller: &Caller) -> Result<Caller, Status> {
         let view = self.store.view();
         let node = view.nodes().get(caller.node_id.as_str());
-        let node = node.ok_or_else(|| Status::permission_denied(was_removed(&caller.node_id)))?;
+        let node = node.ok_or_else(|| Status::permission_denied(node_removed_message(&caller.node_id)))?;
         Ok(Caller { role: node.role, cluster_id: cluster.id.to_string(), ..caller.clone() })
     }
 }
@@ -152,11 +153,11 @@ impl Ca for CaService {
             .map_err(|error| Status::invalid_argument(format!("the certificate request is not valid: {error}")))?;
         let (node, chain) = match caller {
             Some(caller) if request.token.is_empty() => {
-                let node = self.renewal(&cluster, &caller)?;
+                let node = self.renewal_identity(&cluster, &caller)?;
                 let chain = self.sign(&cluster, csr, &node).await?;
                 (node, chain)
             }
-            _ => self.first(&request, csr, peer).await?,
+            _ => self.admit_new_node(&request, csr, peer).await?,
         };
         tracing::info!(node = %node.node_id, role = node.role.as_str_name(), "issued a certificate");
         Ok(Response::new(IssueCertificateResponse {
@@ -187,11 +188,11 @@ async fn sign(
     cluster: &Cluster,
     csr: &str,
     node: &Caller,
-    outside: Option<&Outside>,
+    outside: Option<&ExternalCaClient>,
     now: SystemTime,
 ) -> Result<String, CaError> {
     let root = cluster.root_ca.as_ref().ok_or(CaError::Malformed { what: "the root certificate" })?;
-    let (signer, others) = (root.signer(), authorities(&cluster.spec, root.signer()));
+    let (signer, others) = (root.signer(), external_ca_urls(&cluster.spec, root.signer()));
     match outside.filter(|_| !others.is_empty()) {
         Some(outside) => {
             let signed = outside.sign_node(&others, &root.trusted_pem(), signer, csr, node).await?;
@@ -208,10 +209,10 @@ async fn sign(
 ///
 /// # Errors
 /// If the state has no authority, or not this node as a manager.
-pub(crate) async fn issue_own(
+pub(crate) async fn self_issue_certificate(
     view: &View,
     node_id: &str,
-    outside: &Outside,
+    outside: &ExternalCaClient,
     now: SystemTime,
 ) -> Result<(NodeKey, Vec<u8>), CaError> {
     let refused = |reason: &str| CaError::Refused(Error::conflict(reason));
@@ -230,12 +231,12 @@ pub(crate) async fn issue_own(
 
 /// The authority of a new swarm with its tokens.
 pub(crate) fn new_authority(now: SystemTime) -> Result<crate::api::RootCa, CaError> {
-    rotation::authority(new_root(now)?)
+    rotation::root_ca_from_key(new_root(now)?)
 }
 
 /// The time (seconds since the epoch) until which a removed node's certificate must be refused: as long as one may be valid
 /// that was ever issued, and as long again, as the clock of a leader may be ahead when the list is cleared.
-pub(crate) fn refuse_until(cluster: &Cluster, now_ns: i64) -> i64 {
+pub(crate) fn blacklist_expiry(cluster: &Cluster, now_ns: i64) -> i64 {
     now_ns.saturating_add(duration::nanoseconds(longest_validity(cluster) * 2)) / duration::SECOND_NS
 }
 
@@ -243,11 +244,13 @@ pub(crate) fn refuse_until(cluster: &Cluster, now_ns: i64) -> i64 {
 pub(crate) fn longest_validity(cluster: &Cluster) -> Duration {
     // External CAs choose their own validity.
     let outside = if cluster.spec.external_cas.is_empty() { Duration::ZERO } else { super::ROOT_VALIDITY };
-    node_validity(cluster).max(outside).max(duration::given(cluster.longest_cert_expiry_ns).unwrap_or_default())
+    node_validity(cluster)
+        .max(outside)
+        .max(duration::positive_duration(cluster.longest_cert_expiry_ns).unwrap_or_default())
 }
 
 fn node_validity(cluster: &Cluster) -> Duration {
-    duration::given(cluster.spec.node_cert_expiry_ns).unwrap_or(super::NODE_VALIDITY)
+    duration::positive_duration(cluster.spec.node_cert_expiry_ns).unwrap_or(super::NODE_VALIDITY)
 }
 
 #[cfg(test)]
@@ -274,11 +277,11 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_manager_of_the_state_that_it_holds_signs_for_itself() {
-        let clock = Surroundings::system().clock;
+        let clock = AgentEnv::system().clock;
         let machine = Arc::new(crate::sim::Machine::new("m"));
-        let outside = Outside { tls: None, machine, timing: crate::timing::Timing::default(), clock };
+        let outside = ExternalCaClient { tls: None, machine, timing: crate::timing::Timing::default(), clock };
         let now = SystemTime::now() + Duration::from_secs(1 << 30);
-        let (_, chain) = issue_own(&view(NodeRole::Manager, false), "n", &outside, now).await.unwrap();
+        let (_, chain) = self_issue_certificate(&view(NodeRole::Manager, false), "n", &outside, now).await.unwrap();
         assert!(validity(&chain).unwrap().contains(&now));
         for (view, node) in [
             (View::default(), "n"),
@@ -286,7 +289,10 @@ mod tests {
             (view(NodeRole::Worker, false), "n"),
             (view(NodeRole::Manager, true), "n"),
         ] {
-            assert!(matches!(issue_own(&view, node, &outside, now).await, Err(CaError::Refused(_))), "{node}");
+            assert!(
+                matches!(self_issue_certificate(&view, node, &outside, now).await, Err(CaError::Refused(_))),
+                "{node}"
+            );
         }
     }
 }

@@ -5,7 +5,7 @@ use crate::model::{Cluster, LimitedToken, NodeRole};
 
 /// The result of a valid token.
 #[derive(Debug, PartialEq)]
-pub(super) struct Entry {
+pub(super) struct Admission {
     /// The role that it grants.
     pub role: NodeRole,
     /// The swarm with one use less, where uses are counted: to be committed together with the node.
@@ -16,7 +16,7 @@ pub(super) struct Entry {
 ///
 /// # Errors
 /// If no token matches, or the matching one is expired or used up.
-pub(super) fn entry(cluster: &Cluster, token: &str, now_ns: i64) -> Result<Entry, CaError> {
+pub(super) fn validate_join_token(cluster: &Cluster, token: &str, now_ns: i64) -> Result<Admission, CaError> {
     let given = JoinToken::parse(token)?;
     let tokens = cluster.root_ca.as_ref().and_then(|root| root.join_tokens.clone()).unwrap_or_default();
     let (worker, manager) = (given.matches(&tokens.worker), given.matches(&tokens.manager));
@@ -25,7 +25,7 @@ pub(super) fn entry(cluster: &Cluster, token: &str, now_ns: i64) -> Result<Entry
         limited.fold(None, |found, (at, limited)| if given.matches(&limited.token) { Some(at) } else { found });
     if worker || manager {
         let role = if manager { NodeRole::Manager } else { NodeRole::Worker };
-        return Ok(Entry { role, spent: None });
+        return Ok(Admission { role, spent: None });
     }
     let at = limited.ok_or(CaError::Token)?;
     let mut spent = cluster.clone();
@@ -34,9 +34,9 @@ pub(super) fn entry(cluster: &Cluster, token: &str, now_ns: i64) -> Result<Entry
         return Err(CaError::TokenExpired);
     }
     let role = limited.role();
-    let Some(left) = &mut limited.uses_left else { return Ok(Entry { role, spent: None }) };
+    let Some(left) = &mut limited.uses_left else { return Ok(Admission { role, spent: None }) };
     *left = left.checked_sub(1).ok_or(CaError::TokenUsedUp)?;
-    Ok(Entry { role, spent: Some(spent) })
+    Ok(Admission { role, spent: Some(spent) })
 }
 
 fn is_expired(token: &LimitedToken, now_ns: i64) -> bool {
@@ -77,18 +77,22 @@ mod tests {
             ],
             ..Cluster::default()
         };
-        let role = |cluster: &Cluster, token: &str, now| entry(cluster, token, now).map(|entry| entry.role);
+        let role =
+            |cluster: &Cluster, token: &str, now| validate_join_token(cluster, token, now).map(|entry| entry.role);
         assert_eq!(role(&cluster, &join_tokens.worker, 99).unwrap(), NodeRole::Worker);
         assert_eq!(role(&cluster, &join_tokens.manager, 99).unwrap(), NodeRole::Manager);
         assert!(matches!(role(&cluster, &token(), 0), Err(CaError::Token)));
         assert!(matches!(role(&cluster, "", 0), Err(CaError::Token)));
 
         let [timed, counted, both] = [0, 1, 2].map(|at: usize| cluster.limited_tokens[at].token.clone());
-        assert_eq!(entry(&cluster, &timed, 9).unwrap(), Entry { role: NodeRole::Worker, spent: None });
+        assert_eq!(
+            validate_join_token(&cluster, &timed, 9).unwrap(),
+            Admission { role: NodeRole::Worker, spent: None }
+        );
         assert!(matches!(role(&cluster, &timed, 10), Err(CaError::TokenExpired)));
         assert!(matches!(role(&cluster, &both, 10), Err(CaError::TokenExpired)));
         for left in [1, 0] {
-            let taken = entry(&cluster, &counted, 1 << 60).unwrap();
+            let taken = validate_join_token(&cluster, &counted, 1 << 60).unwrap();
             assert_eq!(taken.role, NodeRole::Manager);
             cluster = taken.spent.unwrap();
             assert_eq!(cluster.limited_tokens[1].uses_left, Some(left));

@@ -25,8 +25,8 @@ impl ControlService {
     ) -> Result<CreateAttachmentResponse, Error> {
         let caller = request.extensions().get::<Caller>().cloned();
         let mut request = request.into_inner();
-        spec::check_room("a container's names", &request)?;
-        request.node_id = own_node(caller.as_ref(), &request.node_id)?;
+        spec::check_encoded_size("a container's names", &request)?;
+        request.node_id = authorize_node(caller.as_ref(), &request.node_id)?;
         let id = self
             .write(|view| {
                 let network = refs::network(view, &request.network_ref)?;
@@ -40,7 +40,7 @@ impl ControlService {
                     caller.as_ref().is_some_and(Caller::is_manager)
                         && view.nodes().get(&stored.node_id).is_none_or(|node| node.status.state != NodeState::Ready)
                 };
-                let mut own = of_container(view, &request.container_id, &network.id).into_iter();
+                let mut own = container_attachments(view, &request.container_id, &network.id).into_iter();
                 if let Some(stored) = own.find(|stored| is_here(stored) || is_left(stored)) {
                     let moved = Attachment { node_id: request.node_id.as_str().into(), ..stored.clone() };
                     return Ok((Vec::from_iter((!is_here(stored)).then(|| update(moved))), stored.id.clone()));
@@ -59,7 +59,7 @@ impl ControlService {
                 Ok((vec![create(attachment)], id))
             })
             .await?;
-        self.lent(id.as_str()).await
+        self.wait_for_attachment_address(id.as_str()).await
     }
 
     pub(super) async fn update_attachment(
@@ -68,10 +68,13 @@ impl ControlService {
     ) -> Result<UpdateAttachmentResponse, Error> {
         let caller = request.extensions().get::<Caller>().cloned();
         let request = request.into_inner();
-        spec::check_room("a container's names", &request)?;
+        spec::check_encoded_size("a container's names", &request)?;
         self.write(|view| {
             let mut actions = Vec::new();
-            for stored in of_caller(caller.as_ref(), of_container(view, &request.container_id, &request.network_id))? {
+            for stored in filter_by_caller(
+                caller.as_ref(),
+                container_attachments(view, &request.container_id, &request.network_id),
+            )? {
                 let UpdateAttachmentRequest { container_name, aliases, resting, .. } = request.clone();
                 let changed = Attachment { container_name, aliases, resting, ..stored.clone() };
                 actions.extend((changed != *stored).then(|| update(changed)));
@@ -90,9 +93,10 @@ impl ControlService {
         let request = request.into_inner();
         self.write(|view| {
             let mut actions = Vec::new();
-            for attachment in
-                of_caller(caller.as_ref(), of_container(view, &request.container_id, &request.network_id))?
-            {
+            for attachment in filter_by_caller(
+                caller.as_ref(),
+                container_attachments(view, &request.container_id, &request.network_id),
+            )? {
                 actions.push(remove(ObjectKind::Attachment, attachment.id.clone()));
             }
             Ok((actions, ()))
@@ -101,7 +105,7 @@ impl ControlService {
         Ok(RemoveAttachmentResponse {})
     }
 
-    async fn lent(&self, id: &str) -> Result<CreateAttachmentResponse, Error> {
+    async fn wait_for_attachment_address(&self, id: &str) -> Result<CreateAttachmentResponse, Error> {
         let mut views = self.store.watch();
         let decided = |view: &View| {
             // On other networks than overlays, its node gives out the addresses.
@@ -111,7 +115,7 @@ impl ControlService {
                 .is_none_or(|a| a.is_allocated() || !a.allocation_error.is_empty() || !needs_one(a))
         };
         let waiting = views.wait_for(|view| decided(view));
-        let timed_out = self.surroundings.clock.limit(self.timing.proposal(), waiting).await.is_err();
+        let timed_out = self.surroundings.clock.timeout(self.timing.proposal_timeout(), waiting).await.is_err();
         let view = self.store.view();
         let attachment = view.attachments().get(id).cloned();
         let refused = match &attachment {
@@ -134,7 +138,7 @@ impl ControlService {
 
 /// A container's attachments on a network, or on all if none is named. A caller that was killed while requesting an
 /// address knows the network only by the user's reference.
-fn of_container<'a>(view: &'a View, container: &str, network: &str) -> Vec<&'a Attachment> {
+fn container_attachments<'a>(view: &'a View, container: &str, network: &str) -> Vec<&'a Attachment> {
     let called = refs::network(view, network).ok();
     let is_meant = |own: &&Attachment| {
         network.is_empty() || own.network_id == *network || called.as_ref().is_some_and(|it| it.id == own.network_id)
@@ -144,16 +148,16 @@ fn of_container<'a>(view: &'a View, container: &str, network: &str) -> Vec<&'a A
 }
 
 /// Those that the caller may change. Another node that has asked under the same container's id is not in its way.
-fn of_caller<'a>(caller: Option<&Caller>, all: Vec<&'a Attachment>) -> Result<Vec<&'a Attachment>, Error> {
-    let (own, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| own_node(caller, &it.node_id).is_ok());
+fn filter_by_caller<'a>(caller: Option<&Caller>, all: Vec<&'a Attachment>) -> Result<Vec<&'a Attachment>, Error> {
+    let (own, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| authorize_node(caller, &it.node_id).is_ok());
     if let Some(other) = others.first().filter(|_| own.is_empty()) {
-        own_node(caller, &other.node_id)?;
+        authorize_node(caller, &other.node_id)?;
     }
     Ok(own)
 }
 
 /// The node that the request is for. A worker may act only for itself.
-fn own_node(caller: Option<&Caller>, node_id: &str) -> Result<String, Error> {
+fn authorize_node(caller: Option<&Caller>, node_id: &str) -> Result<String, Error> {
     match caller {
         Some(caller) if node_id.is_empty() || caller.node_id == *node_id => Ok(caller.node_id.to_string()),
         Some(caller) if !caller.is_manager() => Err(Error::forbidden("a worker can only attach its own containers")),

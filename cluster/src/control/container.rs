@@ -7,7 +7,7 @@ use crate::error::Error;
 use crate::model::{ContainerSpec, EndpointMode, NetworkAttachmentSpec, PREDEFINED_NETWORKS, PortConfig, ServiceSpec};
 
 /// Networks that are none of a container's own.
-const NOT_OWN: [&str; 2] = ["host", "none"];
+const NETWORKS_WITHOUT_INTERFACE: [&str; 2] = ["host", "none"];
 /// Each is an interface in every one of its containers, and a tunnel on their nodes.
 const NETWORKS_MAX: usize = 100;
 /// Each is stored with every task, and waited for.
@@ -80,7 +80,7 @@ pub(super) fn check_networks(spec: &ServiceSpec) -> Result<(), Error> {
     }
     for network in networks {
         let name = &network.target;
-        if !network.driver_opts.is_empty() && NOT_OWN.contains(&name.as_str()) {
+        if !network.driver_opts.is_empty() && NETWORKS_WITHOUT_INTERFACE.contains(&name.as_str()) {
             return invalid(format!(
                 "network {name}: no container has an interface of its own there: leave out driver-opt"
             ));
@@ -92,7 +92,10 @@ pub(super) fn check_networks(spec: &ServiceSpec) -> Result<(), Error> {
             ));
         }
     }
-    let Some(alone) = networks.iter().find(|network| NOT_OWN.contains(&network.target.as_str())) else { return Ok(()) };
+    let Some(alone) = networks.iter().find(|network| NETWORKS_WITHOUT_INTERFACE.contains(&network.target.as_str()))
+    else {
+        return Ok(());
+    };
     if networks.len() > 1 {
         return invalid(format!(
             "conflicting options: cannot attach both user-defined and non-user-defined network-modes: {} goes with no other",

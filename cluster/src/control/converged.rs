@@ -6,26 +6,26 @@ use super::services::counts;
 use crate::api::object_facts::Object;
 use crate::api::{SwarmEvent, TaskState};
 use crate::model::{Service, ServiceId, Task};
-use crate::store::{View, converged};
+use crate::store::{View, converged_event};
 
 /// When each unconverged service started to change, in nanoseconds since the epoch.
 #[derive(Debug, Default)]
-pub(super) struct OnTheirWay(BTreeMap<ServiceId, i64>);
+pub(super) struct ConvergenceTracker(BTreeMap<ServiceId, i64>);
 
-impl OnTheirWay {
+impl ConvergenceTracker {
     /// Starts with the services that are not converged now.
-    pub(super) fn of(view: &View) -> Self {
+    pub(super) fn from_view(view: &View) -> Self {
         let began = |service: &Service| {
             let missing = view.tasks_of_service(&service.id).filter(|task| task.is_wanted() && !task.is_up());
             missing.map(|task| task.meta.created_at_ns).min().unwrap_or(service.meta.updated_at_ns)
         };
         let services = view.services().values().filter(|service| !service.spec.mode.is_job());
-        let services = services.filter(|service| !is_there(view, service));
+        let services = services.filter(|service| !is_converged(view, service));
         Self(services.map(|service| (service.id.clone(), began(service))).collect())
     }
 
     /// Appends an event for each service that has converged through `events`.
-    pub(super) fn tell(&mut self, view: &View, events: &mut Vec<SwarmEvent>) {
+    pub(super) fn append_converged_events(&mut self, view: &View, events: &mut Vec<SwarmEvent>) {
         let (mut concerned, mut heard) = (BTreeMap::new(), BTreeMap::new());
         for event in events.iter() {
             let (id, sets_out) = match event.now.as_ref().and_then(|facts| facts.object.as_ref()) {
@@ -33,22 +33,22 @@ impl OnTheirWay {
                 Some(Object::Task(task)) => {
                     let id = ServiceId::from(task.service_id.as_str());
                     heard.insert(id.clone(), event.time_ns);
-                    (id, runs(view, event))
+                    (id, is_task_running(view, event))
                 }
                 _ => continue,
             };
             *concerned.entry(id.clone()).or_insert(self.0.contains_key(&id)) |= sets_out;
-            self.0.entry(id).or_insert_with(|| began(view, event));
+            self.0.entry(id).or_insert_with(|| start_time_ns(view, event));
         }
         for (id, was_on_its_way) in concerned {
             let service = view.services().get(&id).filter(|service| !service.pending_delete);
-            if service.is_some_and(|service| !service.spec.mode.is_job() && !is_there(view, service)) {
+            if service.is_some_and(|service| !service.spec.mode.is_job() && !is_converged(view, service)) {
                 continue;
             }
             // A change that touches no task, or only removes a surplus one, leaves the service converged: no event.
             let times = self.0.remove(&id).zip(heard.get(&id)).filter(|_| was_on_its_way);
             if let (Some(service), Some((began, now))) = (service.filter(|it| !it.spec.mode.is_job()), times) {
-                events.push(converged(service, *now, now.saturating_sub(began).max(0)));
+                events.push(converged_event(service, *now, now.saturating_sub(began).max(0)));
             }
         }
         events.sort_by_key(|event| event.time_ns);
@@ -56,17 +56,17 @@ impl OnTheirWay {
 }
 
 /// When the change started whose first event this is: a running task was created earlier.
-fn began(view: &View, event: &SwarmEvent) -> i64 {
+fn start_time_ns(view: &View, event: &SwarmEvent) -> i64 {
     let task = view.tasks().get(event.id.as_str()).filter(|task| task.state() <= TaskState::Running);
     task.map_or(event.time_ns, |task| task.meta.created_at_ns)
 }
 
-fn runs(view: &View, event: &SwarmEvent) -> bool {
+fn is_task_running(view: &View, event: &SwarmEvent) -> bool {
     view.tasks().get(event.id.as_str()).is_some_and(|task| task.state() == TaskState::Running)
 }
 
 /// Whether as many tasks run as the service asks for, all of them as it says.
-fn is_there(view: &View, service: &Service) -> bool {
+fn is_converged(view: &View, service: &Service) -> bool {
     let counts = counts(view, service);
     let is_old = |task: &Task| view.is_dirty(service, task);
     counts.running == counts.desired && !view.tasks_of_service(&service.id).any(|task| task.is_up() && is_old(task))
@@ -82,7 +82,7 @@ mod tests {
     #[derive(Default)]
     struct Swarm {
         view: View,
-        on_their_way: OnTheirWay,
+        on_their_way: ConvergenceTracker,
     }
 
     impl Swarm {
@@ -94,7 +94,7 @@ mod tests {
                 .unwrap();
             let tables = [self.view.events(), self.view.task_events()];
             let mut events = tables.into_iter().flat_map(|table| table.since(version).unwrap()).cloned().collect();
-            self.on_their_way.tell(&self.view, &mut events);
+            self.on_their_way.append_converged_events(&self.view, &mut events);
             events.iter().filter_map(|event| event.converged_after_ns).collect()
         }
 
@@ -118,7 +118,7 @@ mod tests {
         assert!(swarm.commit(50, vec![update(labelled)]).is_empty(), "it was there already");
         assert!(swarm.commit(60, vec![update(swarm.task("a", TaskState::Failed))]).is_empty());
         // Somebody who comes now, from another leader perhaps, hears of it as well.
-        let mut late = Swarm { view: swarm.view.clone(), on_their_way: OnTheirWay::of(&swarm.view) };
+        let mut late = Swarm { view: swarm.view.clone(), on_their_way: ConvergenceTracker::from_view(&swarm.view) };
         for swarm in [&mut swarm, &mut late] {
             assert!(swarm.commit(65, vec![create(swarm.task("b", TaskState::New))]).is_empty());
             assert_eq!(swarm.commit(70, vec![update(swarm.task("b", TaskState::Running))]).len(), 1);

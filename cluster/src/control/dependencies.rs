@@ -12,14 +12,14 @@ use crate::store::View;
 ///
 /// # Errors
 /// If a dependency does not exist, is listed twice, can never meet its condition, or forms a cycle.
-pub(super) fn settle(view: &View, spec: &mut ServiceSpec, own: Option<&str>) -> Result<(), Error> {
+pub(super) fn resolve_dependencies(view: &View, spec: &mut ServiceSpec, own: Option<&str>) -> Result<(), Error> {
     let name = spec.annotations.name.clone();
     let stored = own.and_then(|id| view.services().get(id)).map_or(&[][..], |service| service.spec.after.as_slice());
     let mut named = BTreeSet::new();
     for before in &mut spec.after {
         if before.service != name {
             match refs::service(view, &before.service) {
-                Ok(found) => check(&found, before)?,
+                Ok(found) => check_dependency(&found, before)?,
                 Err(_) if stored.iter().any(|known| known.service == before.service) => {}
                 Err(error) => return Err(error),
             }
@@ -31,7 +31,7 @@ pub(super) fn settle(view: &View, spec: &mut ServiceSpec, own: Option<&str>) -> 
             return Err(Error::bad_argument(format!("service {name} is to wait for service {} twice", before.service)));
         }
     }
-    match cycle(view, &name, &spec.after) {
+    match find_cycle(view, &name, &spec.after) {
         Some(names) => Err(Error::bad_argument(format!(
             "service {name} cannot wait for service {}: {}",
             names.first().copied().unwrap_or_default(),
@@ -41,7 +41,7 @@ pub(super) fn settle(view: &View, spec: &mut ServiceSpec, own: Option<&str>) -> 
     }
 }
 
-fn check(found: &Service, before: &mut Dependency) -> Result<(), Error> {
+fn check_dependency(found: &Service, before: &mut Dependency) -> Result<(), Error> {
     if before.condition() == DependencyCondition::Completed && !found.spec.mode.is_job() {
         return Err(Error::bad_argument(format!(
             "service {} is no job and never completes: wait until it is started or healthy",
@@ -53,9 +53,9 @@ fn check(found: &Service, before: &mut Dependency) -> Result<(), Error> {
 }
 
 /// The way from one of these services back to `name`, if one of them waits for it in the end.
-fn cycle<'a>(view: &'a View, name: &'a str, after: &'a [Dependency]) -> Option<Vec<&'a str>> {
+fn find_cycle<'a>(view: &'a View, name: &'a str, after: &'a [Dependency]) -> Option<Vec<&'a str>> {
     let awaited_by = |name: &'a str| {
-        let service = view.services_called(name).find(|service| !service.pending_delete);
+        let service = view.services_named(name).find(|service| !service.pending_delete);
         service.map_or(&[][..], |service| service.spec.after.as_slice())
     };
     let mut ways: Vec<Vec<&str>> = after.iter().map(|before| vec![before.service.as_str()]).collect();
@@ -100,7 +100,7 @@ mod tests {
 
     fn settled(view: &View, mut spec: ServiceSpec) -> Result<Vec<String>, String> {
         let own = format!("id-{}", spec.annotations.name);
-        settle(view, &mut spec, Some(&own)).map_err(|error| error.message().to_owned())?;
+        resolve_dependencies(view, &mut spec, Some(&own)).map_err(|error| error.message().to_owned())?;
         Ok(spec.after.into_iter().map(|before| before.service).collect())
     }
 

@@ -9,7 +9,7 @@ use super::{ControlService, refs};
 use crate::api::trial::Change;
 use crate::api::{SetBlobVersionResponse, Trial, TryChangesRequest, TryChangesResponse, UpdateServiceRequest};
 use crate::error::Error;
-use crate::store::{MemoryStore, Turn, View};
+use crate::store::{AllocationLock, MemoryStore, View};
 
 /// More than any plan has.
 const TRIALS_MAX: usize = 10_000;
@@ -22,14 +22,14 @@ impl ControlService {
             return Err(Error::bad_argument(words));
         }
         let view = self.read().await?;
-        let store = MemoryStore::with_view(View::clone(&view)).timed_by(self.surroundings.clock.clone());
-        store.heed_level();
+        let store = MemoryStore::with_view(View::clone(&view)).with_clock(self.surroundings.clock.clone());
+        store.enforce_schema_level();
         let mut copy = Self {
             store: Arc::new(store),
             raft: None,
             writing: Arc::default(),
             left: Arc::default(),
-            giving: Turn::default(),
+            giving: AllocationLock::default(),
             trial_addresses: Some(Arc::default()),
             // Losing leadership would reject the remaining changes, which says nothing about their validity.
             stop: CancellationToken::new(),
@@ -40,7 +40,7 @@ impl ControlService {
             // Nothing here blocks, so yield to other tasks on this thread.
             tokio::task::yield_now().await;
             let creates_service = matches!(trial.change, Some(Change::CreateService(_)));
-            let tried = copy.attempt(trial).await;
+            let tried = copy.dry_run_change(trial).await;
             if !creates_service || tried.is_err() {
                 copy.trial_addresses = Some(Arc::default());
             }
@@ -52,10 +52,10 @@ impl ControlService {
 
     /// Returns the result for a secret or config. That reveals nothing new: a caller that may try the change may also
     /// make it.
-    async fn attempt(&self, trial: Trial) -> Result<SetBlobVersionResponse, Error> {
+    async fn dry_run_change(&self, trial: Trial) -> Result<SetBlobVersionResponse, Error> {
         let made = match trial.change {
             Some(Change::UpdateBlob(request)) => return self.update_blob(Request::new(request)).await,
-            Some(Change::CreateNetwork(request)) => self.make_network(request).await.map(drop),
+            Some(Change::CreateNetwork(request)) => self.store_new_network(request).await.map(drop),
             Some(Change::CreateBlob(request)) => self.create_blob(Request::new(request)).await.map(drop),
             Some(Change::CreateService(request)) => self.create_service(Request::new(request)).await.map(drop),
             Some(Change::UpdateService(request)) => {

@@ -9,41 +9,41 @@ use futures::StreamExt;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::converged::OnTheirWay;
+use super::converged::ConvergenceTracker;
 use super::{ControlService, Stream, refs};
 use crate::api::object_facts::Object;
 use crate::api::{EventScope, NodeState, ObjectFacts, SwarmEvent, TaskFacts, WatchEventsRequest, WatchEventsResponse};
 use crate::error::Error;
 use crate::model::Node;
-use crate::store::{ProposeError, Recent, View, remembered};
+use crate::store::{ChangeLog, ProposeError, View, reconstruct_task_events};
 
 /// Responses buffered for a slow reader. A reader that falls behind the retained events gets a notice.
 const QUEUE: usize = 4;
 
 /// Events of one answer.
-const ANSWER_MAX: usize = 1_000;
+const EVENTS_PER_RESPONSE_MAX: usize = 1_000;
 
-const FORGOTTEN: &str = "the managers do not remember all that has happened meanwhile";
+const EVENTS_LOST_NOTICE: &str = "the managers do not remember all that has happened meanwhile";
 
 type Sender = mpsc::Sender<Result<WatchEventsResponse, Error>>;
 
 impl ControlService {
     pub(super) async fn watch_events(&self, request: WatchEventsRequest) -> Result<Stream<WatchEventsResponse>, Error> {
         let view = self.read().await?;
-        let wanted = Wanted::of(&view, &request)?;
+        let wanted = EventFilter::from_request(&view, &request)?;
         let (sender, receiver) = mpsc::channel(QUEUE);
-        self.streams.spawn(follow(self.clone(), wanted, request, sender));
+        self.streams.spawn(stream_events(self.clone(), wanted, request, sender));
         Ok(ReceiverStream::new(receiver).boxed())
     }
 }
 
-async fn follow(control: ControlService, wanted: Wanted, request: WatchEventsRequest, sender: Sender) {
+async fn stream_events(control: ControlService, wanted: EventFilter, request: WatchEventsRequest, sender: Sender) {
     let mut views = control.store.watch();
     let mut view = views.borrow_and_update().clone();
-    let mut on_their_way = (wanted.scope == EventScope::All).then(|| OnTheirWay::of(&view));
+    let mut on_their_way = (wanted.scope == EventScope::All).then(|| ConvergenceTracker::from_view(&view));
     let mut answer = match request.after_version {
-        0 => wanted.first(&view, request.since_ns),
-        version => wanted.news(&view, version, on_their_way.as_mut()),
+        0 => wanted.initial_batch(&view, request.since_ns),
+        version => wanted.batch_after(&view, version, on_their_way.as_mut()),
     };
     let mut told = view.version();
     // The first response is always sent: it completes the requested history.
@@ -52,33 +52,33 @@ async fn follow(control: ControlService, wanted: Wanted, request: WatchEventsReq
         if (is_due || !answer.is_empty()) && !answer.send(&sender, told, &wanted.ids).await {
             return;
         }
-        if !wanted.is_left(&view) {
+        if !wanted.has_live_targets(&view) {
             return;
         }
         // Cancel safe: all arms only wait.
         tokio::select! {
             () = sender.closed() => return,
             () = control.stop.cancelled() => {
-                let _ = sender.send(Err(super::refusal(&ProposeError::NoQuorum))).await;
+                let _ = sender.send(Err(super::propose_error_to_api(&ProposeError::NoQuorum))).await;
                 return;
             }
             changed = views.changed() => if changed.is_err() { return },
         }
         is_due = false;
         view = views.borrow_and_update().clone();
-        answer = wanted.news(&view, told, on_their_way.as_mut());
+        answer = wanted.batch_after(&view, told, on_their_way.as_mut());
         told = view.version();
     }
 }
 
 /// Events that are sent together.
 #[derive(Debug, Default, PartialEq)]
-struct Answer {
+struct EventBatch {
     events: Vec<SwarmEvent>,
     notice: String,
 }
 
-impl Answer {
+impl EventBatch {
     fn is_empty(&self) -> bool {
         self.events.is_empty() && self.notice.is_empty()
     }
@@ -86,8 +86,8 @@ impl Answer {
     /// Returns false when the client has disconnected.
     async fn send(self, sender: &Sender, version: u64, ids: &BTreeSet<String>) -> bool {
         let mut events = self.events;
-        while events.len() > ANSWER_MAX {
-            let rest = events.split_off(ANSWER_MAX);
+        while events.len() > EVENTS_PER_RESPONSE_MAX {
+            let rest = events.split_off(EVENTS_PER_RESPONSE_MAX);
             let part = WatchEventsResponse { events, ..WatchEventsResponse::default() };
             if sender.send(Ok(part)).await.is_err() {
                 return false;
@@ -100,16 +100,16 @@ impl Answer {
 }
 
 /// Which events are asked for. Pure.
-struct Wanted {
+struct EventFilter {
     scope: EventScope,
     /// Ids of services or nodes, as the scope is; empty: all.
     ids: BTreeSet<String>,
 }
 
-impl Wanted {
+impl EventFilter {
     /// # Errors
     /// There is no such service or node.
-    fn of(view: &View, request: &WatchEventsRequest) -> Result<Self, Error> {
+    fn from_request(view: &View, request: &WatchEventsRequest) -> Result<Self, Error> {
         let scope = request.scope();
         let id = |reference: &String| match scope {
             EventScope::Nodes => refs::node(view, reference).map(|node| node.id.to_string()),
@@ -126,80 +126,80 @@ impl Wanted {
         }
     }
 
-    fn wants(&self, view: &View, event: &SwarmEvent) -> bool {
+    fn matches(&self, view: &View, event: &SwarmEvent) -> bool {
         let Some(object) = event.now.as_ref().or(event.before.as_ref()).and_then(|facts| facts.object.as_ref()) else {
             return false;
         };
         match (self.scope, object) {
             (EventScope::Objects | EventScope::All, _) => true,
-            (EventScope::Services, Object::Task(task)) => refs::is_among(&self.ids, &task.service_id),
-            (EventScope::Services, Object::Service(_)) => refs::is_among(&self.ids, &event.id),
-            (EventScope::Services, Object::Node(_)) => self.is_used(view, &event.id),
+            (EventScope::Services, Object::Task(task)) => refs::matches_id_filter(&self.ids, &task.service_id),
+            (EventScope::Services, Object::Service(_)) => refs::matches_id_filter(&self.ids, &event.id),
+            (EventScope::Services, Object::Node(_)) => self.has_tasks_on_node(view, &event.id),
             (EventScope::Nodes, Object::Task(task)) => {
-                !task.node_id.is_empty() && refs::is_among(&self.ids, &task.node_id)
+                !task.node_id.is_empty() && refs::matches_id_filter(&self.ids, &task.node_id)
             }
-            (EventScope::Nodes, Object::Node(_)) => refs::is_among(&self.ids, &event.id),
+            (EventScope::Nodes, Object::Node(_)) => refs::matches_id_filter(&self.ids, &event.id),
             (EventScope::Services | EventScope::Nodes, _) => false,
         }
     }
 
     /// Whether one of the services has tasks on a node.
-    fn is_used(&self, view: &View, node_id: &str) -> bool {
+    fn has_tasks_on_node(&self, view: &View, node_id: &str) -> bool {
         self.ids.is_empty() || view.tasks_of_node(node_id).any(|task| self.ids.contains(&*task.service_id))
     }
 
     /// The first response: which nodes are down, and the events since a time in nanoseconds since the epoch.
-    fn first(&self, view: &View, since_ns: Option<i64>) -> Answer {
-        let events = since_ns.map(|since_ns| self.past(view, since_ns)).unwrap_or_default();
+    fn initial_batch(&self, view: &View, since_ns: Option<i64>) -> EventBatch {
+        let events = since_ns.map(|since_ns| self.events_since(view, since_ns)).unwrap_or_default();
         let concerns = |node: &Node| match self.scope {
             EventScope::Objects => false,
-            EventScope::Services => self.is_used(view, &node.id),
-            EventScope::Nodes | EventScope::All => refs::is_among(&self.ids, &node.id),
+            EventScope::Services => self.has_tasks_on_node(view, &node.id),
+            EventScope::Nodes | EventScope::All => refs::matches_id_filter(&self.ids, &node.id),
         };
         let away = view.nodes().values().filter(|node| node.is_down() && concerns(node));
-        Answer { events, notice: notice(away.map(|node| node.hostname())) }
+        EventBatch { events, notice: nodes_down_notice(away.map(|node| node.hostname())) }
     }
 
     /// The events after a version, including the services that have converged through them.
-    fn news(&self, view: &View, version: u64, on_their_way: Option<&mut OnTheirWay>) -> Answer {
+    fn batch_after(&self, view: &View, version: u64, on_their_way: Option<&mut ConvergenceTracker>) -> EventBatch {
         let mut events = Vec::new();
-        for recent in self.tables(view) {
+        for recent in self.event_logs(view) {
             let Some(recent) = recent.since(version) else {
-                return Answer { events: Vec::new(), notice: FORGOTTEN.to_owned() };
+                return EventBatch { events: Vec::new(), notice: EVENTS_LOST_NOTICE.to_owned() };
             };
-            events.extend(recent.filter(|event| self.wants(view, event)).cloned());
+            events.extend(recent.filter(|event| self.matches(view, event)).cloned());
         }
-        let mut events = told(view, events);
+        let mut events = sort_and_name_nodes(view, events);
         if let Some(on_their_way) = on_their_way {
-            on_their_way.tell(view, &mut events);
+            on_their_way.append_converged_events(view, &mut events);
         }
         let lost = events.iter().filter(|_| self.scope != EventScope::Objects).filter_map(lost_node);
-        let notice = notice(lost);
-        Answer { events, notice }
+        let notice = nodes_down_notice(lost);
+        EventBatch { events, notice }
     }
 
     /// What has happened from a moment on, in nanoseconds since the epoch: the events that are remembered, and what the
     /// tasks that are kept say of the time before.
-    fn past(&self, view: &View, since_ns: i64) -> Vec<SwarmEvent> {
-        let mut events: Vec<SwarmEvent> = self.tables(view).flat_map(Recent::all).cloned().collect();
+    fn events_since(&self, view: &View, since_ns: i64) -> Vec<SwarmEvent> {
+        let mut events: Vec<SwarmEvent> = self.event_logs(view).flat_map(ChangeLog::all).cloned().collect();
         if self.scope != EventScope::Objects {
             let state = |event: &SwarmEvent| task_of(event).map(|task| (event.id.clone(), task.state));
             let known: BTreeSet<_> = events.iter().filter_map(state).collect();
-            let older = view.tasks().values().flat_map(remembered);
+            let older = view.tasks().values().flat_map(reconstruct_task_events);
             events.extend(older.filter(|event| state(event).is_some_and(|state| !known.contains(&state))));
         }
-        events.retain(|event| event.time_ns >= since_ns && self.wants(view, event));
-        told(view, events)
+        events.retain(|event| event.time_ns >= since_ns && self.matches(view, event));
+        sort_and_name_nodes(view, events)
     }
 
     /// Where to look for events.
-    fn tables<'a>(&self, view: &'a View) -> impl Iterator<Item = &'a Recent<SwarmEvent>> + use<'a> {
+    fn event_logs<'a>(&self, view: &'a View) -> impl Iterator<Item = &'a ChangeLog<SwarmEvent>> + use<'a> {
         let of_tasks = Some(view.task_events()).filter(|_| self.scope != EventScope::Objects);
         std::iter::once(view.events()).chain(of_tasks)
     }
 
     /// Whether anything can still happen to what was asked for.
-    fn is_left(&self, view: &View) -> bool {
+    fn has_live_targets(&self, view: &View) -> bool {
         let exists = |id: &String| match self.scope {
             EventScope::Objects | EventScope::All => true,
             EventScope::Services => view.services().contains_key(&**id) || view.tasks_of_service(id).next().is_some(),
@@ -209,7 +209,7 @@ impl Wanted {
     }
 }
 
-fn notice<'a>(away: impl Iterator<Item = &'a str>) -> String {
+fn nodes_down_notice<'a>(away: impl Iterator<Item = &'a str>) -> String {
     match away.collect::<Vec<_>>().as_slice() {
         [] => String::new(),
         [name] => format!("node {name} is down: its events are reported when it is back"),
@@ -235,7 +235,7 @@ fn task_of(event: &SwarmEvent) -> Option<&TaskFacts> {
 }
 
 /// Events as they are told: in order of time, with the names of nodes.
-fn told(view: &View, mut events: Vec<SwarmEvent>) -> Vec<SwarmEvent> {
+fn sort_and_name_nodes(view: &View, mut events: Vec<SwarmEvent>) -> Vec<SwarmEvent> {
     events.sort_by_key(|event| event.time_ns);
     for facts in events.iter_mut().filter_map(|event| event.now.as_mut()) {
         if let Some(Object::Task(task)) = &mut facts.object

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use skep_common::ErrorKind;
 use tokio::sync::{MutexGuard, Notify, OwnedMutexGuard};
 
-use super::{ControlService, idempotency, refusal};
+use super::{ControlService, idempotency, propose_error_to_api};
 use crate::api::store_action::Action;
 use crate::api::{Object, RequestDone, StoreAction, StoreTransaction, object};
 use crate::error::Error;
@@ -20,30 +20,30 @@ use crate::store::{ObjectId, ProposeError, View, check_level};
 /// How often a change is decided again when something else changed the same object.
 const ATTEMPTS: usize = 20;
 /// So many refusals are remembered.
-const REFUSED_MAX: usize = 200;
+const REJECTIONS_MAX: usize = 200;
 /// A batch of this size accepts no more writers. A larger change is committed alone.
-const ROUND_BYTES_MAX: usize = 1 << 20;
+const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// State of the group commit, locked while deciding and while committing.
 #[derive(Default)]
-pub(super) struct Writing {
-    round: Option<Round>,
+pub(super) struct WriteState {
+    round: Option<WriteBatch>,
     /// A submitted transaction whose outcome is still unknown.
     unsettled: Option<StoreTransaction>,
     /// The allocation lock, if that transaction may allocate addresses and ports.
     turn: Option<OwnedMutexGuard<()>>,
-    refused: Refused,
+    refused: RecentRejections,
 }
 
 /// Recent rejections by idempotency key, so that a retried request is not executed just because it would succeed by
 /// now.
 #[derive(Default)]
-struct Refused(VecDeque<(String, Error)>);
+struct RecentRejections(VecDeque<(String, Error)>);
 
-impl Refused {
-    fn note(&mut self, request_id: String, refusal: Error) {
+impl RecentRejections {
+    fn record(&mut self, request_id: String, refusal: Error) {
         if !request_id.is_empty() {
-            self.0.truncate(REFUSED_MAX - 1);
+            self.0.truncate(REJECTIONS_MAX - 1);
             self.0.push_front((request_id, refusal));
         }
     }
@@ -54,9 +54,9 @@ impl Refused {
 }
 
 /// On drop, wakes the task that resolves abandoned proposals, unless disarmed.
-struct Left<'a>(Option<&'a Notify>);
+struct AbandonGuard<'a>(Option<&'a Notify>);
 
-impl Drop for Left<'_> {
+impl Drop for AbandonGuard<'_> {
     fn drop(&mut self) {
         if let Some(left) = self.0 {
             left.notify_one();
@@ -65,7 +65,7 @@ impl Drop for Left<'_> {
 }
 
 /// What several calls want to be committed as one.
-struct Round {
+struct WriteBatch {
     /// The stored state plus the batch's `foreseen` actions. It keeps the stored version, since the new one is not
     /// known yet, so no member may change an object that another has changed. Dropped on submit: the store would have
     /// to copy whatever it changes of a shared view.
@@ -76,11 +76,11 @@ struct Round {
     bytes: usize,
     changed: BTreeSet<ObjectId>,
     /// Dropped with the last waiter; the batch is then abandoned.
-    members: Weak<Members>,
+    members: Weak<BatchWaiters>,
 }
 
 /// State shared by the calls that wait for a batch.
-struct Members {
+struct BatchWaiters {
     outcome: OnceLock<Result<u64, ProposeError>>,
     /// They may give out addresses and ports.
     gives: bool,
@@ -90,7 +90,7 @@ struct Members {
 
 /// What a call needs for its decision.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Need<'a> {
+enum WriteScope<'a> {
     /// The secrets and configs of this name.
     BlobsCalled(&'a str),
     /// Anything of the state.
@@ -99,7 +99,7 @@ enum Need<'a> {
     Turn,
 }
 
-impl Need<'_> {
+impl WriteScope<'_> {
     /// Whether the decision is the same before and after `action`.
     fn ignores(self, action: &StoreAction) -> bool {
         match (self, &action.action) {
@@ -123,16 +123,16 @@ impl ControlService {
         &self,
         decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        self.change(Need::State, decide).await
+        self.write_with_scope(WriteScope::State, decide).await
     }
 
     /// The same for a call that reads only the secrets and configs of one name.
-    pub(super) async fn write_blob_called<T: Serialize + DeserializeOwned + Send>(
+    pub(super) async fn write_blob_named<T: Serialize + DeserializeOwned + Send>(
         &self,
         name: &str,
         decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        self.change(Need::BlobsCalled(name), decide).await
+        self.write_with_scope(WriteScope::BlobsCalled(name), decide).await
     }
 
     /// The same for a call that allocates addresses or ports: the allocator is locked out meanwhile.
@@ -140,39 +140,39 @@ impl ControlService {
         &self,
         decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        self.change(Need::Turn, decide).await
+        self.write_with_scope(WriteScope::Turn, decide).await
     }
 
-    async fn change<T: Serialize + DeserializeOwned + Send>(
+    async fn write_with_scope<T: Serialize + DeserializeOwned + Send>(
         &self,
-        need: Need<'_>,
+        need: WriteScope<'_>,
         mut decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        let gives = need == Need::Turn;
-        let request_id = idempotency::next_change();
+        let gives = need == WriteScope::Turn;
+        let request_id = idempotency::next_change_key();
         let mut decide = |view: &View| {
-            if let Some(answer) = view.answer(&request_id).and_then(idempotency::read) {
+            if let Some(answer) = view.cached_response(&request_id).and_then(idempotency::decode_response) {
                 tracing::info!(request_id, "repeated request: returning the stored response");
                 return Decision::Answer(Ok(answer));
             }
             match decide(view) {
                 Ok((actions, result)) if !actions.is_empty() => match check_level(self.store.level(), &actions) {
                     Ok(()) => Decision::Change(actions, result),
-                    Err(error) => Decision::Answer(Err(refusal(&error.into()))),
+                    Err(error) => Decision::Answer(Err(propose_error_to_api(&error.into()))),
                 },
                 answer => Decision::Answer(answer.map(|(_, result)| result)),
             }
         };
         for _ in 0..ATTEMPTS {
-            let (mut writing, turn) = self.lock(gives).await?;
+            let (mut writing, turn) = self.lock_write_state(gives).await?;
             if let Some(refusal) = writing.refused.find(&request_id) {
                 return Err(refusal.clone());
             }
-            let (mut round, mut members) = self.round(&mut writing, gives, turn).await?;
+            let (mut round, mut members) = self.open_batch(&mut writing, gives, turn).await?;
             let mut decision = decide(round.view(need, self.surroundings.clock.now_ns()));
-            if !round.takes(&decision) {
+            if !round.accepts(&decision) {
                 let turn = self.commit(&mut writing).await.filter(|_| gives);
-                (round, members) = self.round(&mut writing, gives, turn).await?;
+                (round, members) = self.open_batch(&mut writing, gives, turn).await?;
                 decision = decide(round.view(need, self.surroundings.clock.now_ns()));
             }
             let result = match decision {
@@ -182,7 +182,7 @@ impl ControlService {
                     match decide(&*self.read().await?) {
                         Decision::Answer(answer) => {
                             if let Err(refusal) = &answer {
-                                writing.refused.note(request_id.clone(), refusal.clone());
+                                writing.refused.record(request_id.clone(), refusal.clone());
                             }
                             return answer;
                         }
@@ -191,21 +191,24 @@ impl ControlService {
                 }
                 Decision::Change(actions, result) => {
                     let name = if request_id.is_empty() { self.surroundings.chance.id() } else { request_id.clone() };
-                    let done =
-                        RequestDone { id: name, answer: idempotency::written(&result), ..RequestDone::default() };
+                    let done = RequestDone {
+                        id: name,
+                        answer: idempotency::encode_response(&result),
+                        ..RequestDone::default()
+                    };
                     round.add(actions, done);
                     result
                 }
             };
             // Calls that wait for the lock now join the batch before this call gets it again.
             drop(writing);
-            match self.outcome(&members).await {
+            match self.wait_for_batch(&members).await {
                 Ok(version) => {
                     tracing::debug!(version, "committed");
                     return Ok(result);
                 }
                 Err(ProposeError::Conflict(_)) => {}
-                Err(error) => return Err(refusal(&error)),
+                Err(error) => return Err(propose_error_to_api(&error)),
             }
         }
         Err(Error::new(ErrorKind::OutOfSequence, "too many concurrent changes to the object; try again"))
@@ -213,15 +216,18 @@ impl ControlService {
 
     /// Takes the write lock and, for a call that allocates, the allocation lock unless the current batch holds it. It
     /// never waits for the allocation lock while holding the write lock, which would block other writers.
-    async fn lock(&self, gives: bool) -> Result<(MutexGuard<'_, Writing>, Option<OwnedMutexGuard<()>>), Error> {
+    async fn lock_write_state(
+        &self,
+        gives: bool,
+    ) -> Result<(MutexGuard<'_, WriteState>, Option<OwnedMutexGuard<()>>), Error> {
         let mut turn = None;
         loop {
             let writing = self.writing.lock().await;
             if self.stop.is_cancelled() {
                 // Where this manager leads again, others write.
-                return Err(refusal(&ProposeError::NotLeader { leader: None }));
+                return Err(propose_error_to_api(&ProposeError::NotLeader { leader: None }));
             }
-            let has_turn = |round: &Round| round.members.upgrade().is_some_and(|members| members.gives);
+            let has_turn = |round: &WriteBatch| round.members.upgrade().is_some_and(|members| members.gives);
             if gives && turn.is_none() && writing.turn.is_none() && !writing.round.as_ref().is_some_and(has_turn) {
                 turn = self.giving.clone().try_lock_owned().ok();
                 if turn.is_none() {
@@ -235,12 +241,12 @@ impl ControlService {
     }
 
     /// The batch that currently accepts changes.
-    async fn round<'a>(
+    async fn open_batch<'a>(
         &self,
-        writing: &'a mut Writing,
+        writing: &'a mut WriteState,
         gives: bool,
         turn: Option<OwnedMutexGuard<()>>,
-    ) -> Result<(&'a mut Round, Arc<Members>), Error> {
+    ) -> Result<(&'a mut WriteBatch, Arc<BatchWaiters>), Error> {
         // A batch that was submitted by a call that has since ended accepts no more writers.
         let open = writing.round.as_ref().filter(|round| round.view.is_some());
         let members = open.and_then(|round| round.members.upgrade());
@@ -249,22 +255,22 @@ impl ControlService {
             Some(members) => (members, self.store.view()),
             None => {
                 let turn = turn.or(self.commit(writing).await);
-                self.settle(&mut writing.unsettled).await?;
+                self.resolve_pending_proposal(&mut writing.unsettled).await?;
                 let turn = match turn.or(writing.turn.take()).filter(|_| gives) {
                     None if gives => Some(self.giving.clone().lock_owned().await),
                     turn => turn,
                 };
                 // Without a majority nothing is submitted that would be committed when there is one again. What is decided on
                 // an older state than another leader's is never committed.
-                let view = if self.raft.as_ref().is_some_and(|raft| raft.leads()) {
+                let view = if self.raft.as_ref().is_some_and(|raft| raft.is_leader()) {
                     self.store.view()
                 } else {
                     self.read().await?
                 };
-                (Arc::new(Members { outcome: OnceLock::new(), gives, turn: Mutex::new(turn) }), view)
+                (Arc::new(BatchWaiters { outcome: OnceLock::new(), gives, turn: Mutex::new(turn) }), view)
             }
         };
-        let round = writing.round.get_or_insert_with(|| Round {
+        let round = writing.round.get_or_insert_with(|| WriteBatch {
             view: Some(View::clone(&view)),
             foreseen: 0,
             transaction: StoreTransaction::default(),
@@ -276,7 +282,7 @@ impl ControlService {
     }
 
     /// The outcome of the batch. The first member that calls this commits it.
-    async fn outcome(&self, members: &Members) -> Result<u64, ProposeError> {
+    async fn wait_for_batch(&self, members: &BatchWaiters) -> Result<u64, ProposeError> {
         if members.outcome.get().is_none() {
             let mut writing = self.writing.lock().await;
             if members.outcome.get().is_none() {
@@ -288,7 +294,7 @@ impl ControlService {
 
     /// Commits the batch, if there is one and a call waits for it. Returns the allocation lock, if the batch held it
     /// and its outcome is known.
-    async fn commit(&self, writing: &mut Writing) -> Option<OwnedMutexGuard<()>> {
+    async fn commit(&self, writing: &mut WriteState) -> Option<OwnedMutexGuard<()>> {
         let members = writing.round.as_ref()?.members.upgrade();
         if let (Some(members), Some(round)) = (members, &mut writing.round) {
             round.view = None;
@@ -305,12 +311,12 @@ impl ControlService {
     }
 
     /// Resolves proposals that were abandoned or got no quorum. The allocator is locked out until then.
-    pub(super) async fn settle_what_is_left(&self) {
+    pub(super) async fn resolve_abandoned_proposals(&self) {
         loop {
             self.left.notified().await;
             loop {
                 let mut writing = self.writing.lock().await;
-                if self.settle(&mut writing.unsettled).await.is_ok() {
+                if self.resolve_pending_proposal(&mut writing.unsettled).await.is_ok() {
                     writing.turn = None;
                     break;
                 }
@@ -321,11 +327,11 @@ impl ControlService {
     }
 
     /// An earlier transaction may still be committed: its objects must be visible before any check that a name is free.
-    async fn settle(&self, unsettled: &mut Option<StoreTransaction>) -> Result<(), Error> {
+    async fn resolve_pending_proposal(&self, unsettled: &mut Option<StoreTransaction>) -> Result<(), Error> {
         let Some(earlier) = unsettled.clone() else { return Ok(()) };
         match self.submit(unsettled, earlier).await {
             Ok(_) | Err(ProposeError::Conflict(_) | ProposeError::TooLarge { .. } | ProposeError::NotYet(_)) => Ok(()),
-            Err(error) => Err(refusal(&error)),
+            Err(error) => Err(propose_error_to_api(&error)),
         }
     }
 
@@ -336,7 +342,7 @@ impl ControlService {
         transaction: StoreTransaction,
     ) -> Result<u64, ProposeError> {
         let before = unsettled.replace(transaction.clone());
-        let mut left = Left(Some(&self.left));
+        let mut left = AbandonGuard(Some(&self.left));
         let outcome = self.store.submit(transaction).await;
         match &outcome {
             Ok(_) | Err(ProposeError::Conflict(_) | ProposeError::TooLarge { .. } | ProposeError::NotYet(_)) => {
@@ -355,37 +361,37 @@ impl ControlService {
     }
 }
 
-impl Round {
+impl WriteBatch {
     /// Whether a call may join with what it has decided. One that changes nothing must not answer by what is not
     /// committed yet.
-    fn takes<T>(&self, decision: &Decision<T>) -> bool {
+    fn accepts<T>(&self, decision: &Decision<T>) -> bool {
         if self.transaction.actions.is_empty() {
             return true;
         }
         match decision {
             Decision::Answer(_) => false,
             Decision::Change(actions, _) => {
-                self.bytes + bytes(actions) <= ROUND_BYTES_MAX
-                    && !actions.iter().filter_map(ObjectId::of).any(|id| self.changed.contains(&id))
+                self.bytes + encoded_size(actions) <= BATCH_BYTES_MAX
+                    && !actions.iter().filter_map(ObjectId::from_action).any(|id| self.changed.contains(&id))
             }
         }
     }
 
     /// The view for the next writer. Each change copies part of the stored view, so actions are applied only when a
     /// writer needs them.
-    fn view(&mut self, need: Need<'_>, now_ns: i64) -> &View {
+    fn view(&mut self, need: WriteScope<'_>, now_ns: i64) -> &View {
         let unseen = self.transaction.actions.get(self.foreseen..).unwrap_or_default();
         let view = self.view.get_or_insert_default();
         if !unseen.iter().all(|action| need.ignores(action)) {
-            view.foresee(unseen, now_ns);
+            view.apply_speculatively(unseen, now_ns);
             self.foreseen += unseen.len();
         }
         view
     }
 
     fn add(&mut self, actions: Vec<StoreAction>, done: RequestDone) {
-        self.bytes += bytes(&actions);
-        self.changed.extend(actions.iter().filter_map(ObjectId::of));
+        self.bytes += encoded_size(&actions);
+        self.changed.extend(actions.iter().filter_map(ObjectId::from_action));
         self.transaction.actions.extend(actions);
         if self.transaction.request_id.is_empty() {
             (self.transaction.request_id, self.transaction.answer) = (done.id, done.answer);
@@ -395,6 +401,6 @@ impl Round {
     }
 }
 
-fn bytes(actions: &[StoreAction]) -> usize {
+fn encoded_size(actions: &[StoreAction]) -> usize {
     actions.iter().map(Message::encoded_len).sum()
 }

@@ -11,18 +11,18 @@ use tonic::Request;
 pub(crate) const REQUEST_METADATA: &str = "skep-request";
 
 tokio::task_local! {
-    static CALL: Name;
+    static CALL: IdempotencyKey;
 }
 
 /// A call's key, with the number of changes that it has made so far.
-pub(super) struct Name {
+pub(super) struct IdempotencyKey {
     name: Option<String>,
     changes: AtomicU32,
 }
 
-impl Name {
+impl IdempotencyKey {
     /// As the request says.
-    pub(super) fn of<T>(request: &Request<T>) -> Self {
+    pub(super) fn from_request<T>(request: &Request<T>) -> Self {
         let name = request.metadata().get(REQUEST_METADATA).and_then(|name| name.to_str().ok()).map(str::to_owned);
         Self { name, changes: AtomicU32::new(0) }
     }
@@ -34,8 +34,8 @@ impl Name {
 }
 
 /// The name of the next change; "" where the call has none.
-pub(super) fn next_change() -> String {
-    let next = |call: &Name| {
+pub(super) fn next_change_key() -> String {
+    let next = |call: &IdempotencyKey| {
         let number = call.changes.fetch_add(1, Ordering::Relaxed);
         call.name.as_ref().map(|name| format!("{name}/{number}"))
     };
@@ -43,12 +43,12 @@ pub(super) fn next_change() -> String {
 }
 
 /// An answer, as it is remembered.
-pub(super) fn written(answer: &impl Serialize) -> String {
+pub(super) fn encode_response(answer: &impl Serialize) -> String {
     serde_json::to_string(answer).unwrap_or_default()
 }
 
-/// [`written`] by this release or another; `None` if it cannot be read.
-pub(super) fn read<T: DeserializeOwned>(answer: &str) -> Option<T> {
+/// [`encode_response`] by this release or another; `None` if it cannot be read.
+pub(super) fn decode_response<T: DeserializeOwned>(answer: &str) -> Option<T> {
     serde_json::from_str(answer).ok()
 }
 
@@ -64,7 +64,7 @@ mod tests {
         Annotations, ContainerSpec, CreateServiceRequest, RemoveServiceRequest, ServiceSpec, TaskSpec, service_spec,
     };
     use crate::control::ControlService;
-    use crate::env::Surroundings;
+    use crate::env::AgentEnv;
     use crate::logs::LogBroker;
     use crate::store::{MemoryStore, Store};
     use crate::timing::Timing;
@@ -85,18 +85,18 @@ mod tests {
     #[tokio::test]
     async fn what_was_answered_late_or_not_at_all_is_made_once() {
         let (store, stop) = (Arc::new(MemoryStore::new()), CancellationToken::new());
-        let logs = LogBroker::new(store.clone(), Surroundings::system(), stop.clone());
+        let logs = LogBroker::new(store.clone(), AgentEnv::system(), stop.clone());
         let control =
-            ControlService::new(store.clone(), None, logs, Timing::default(), Surroundings::system(), stop.clone());
+            ControlService::new(store.clone(), None, logs, Timing::default(), AgentEnv::system(), stop.clone());
         let create = async |request: Request<CreateServiceRequest>| {
-            let answer = Name::of(&request).scope(control.create_service(request)).await;
+            let answer = IdempotencyKey::from_request(&request).scope(control.create_service(request)).await;
             answer.map(|answer| answer.service.unwrap().id)
         };
         let first = create(request("a", "web")).await.unwrap();
         assert_eq!(create(request("a", "web")).await.unwrap(), first, "the same request");
         assert_eq!(create(request("b", "web")).await.unwrap_err().kind(), ErrorKind::Conflict);
 
-        store.answer_late();
+        store.time_out_next_transaction();
         assert_eq!(create(request("c", "late")).await.unwrap_err().kind(), ErrorKind::NoQuorum);
         assert_eq!(create(request("d", "late")).await.unwrap_err().kind(), ErrorKind::Conflict, "it is there by now");
         create(request("c", "late")).await.unwrap();
@@ -106,11 +106,11 @@ mod tests {
     #[tokio::test]
     async fn what_was_refused_is_not_carried_out_when_it_comes_again() {
         let (store, stop) = (Arc::new(MemoryStore::new()), CancellationToken::new());
-        let logs = LogBroker::new(store.clone(), Surroundings::system(), stop.clone());
-        let control = ControlService::new(store, None, logs, Timing::default(), Surroundings::system(), stop);
+        let logs = LogBroker::new(store.clone(), AgentEnv::system(), stop.clone());
+        let control = ControlService::new(store, None, logs, Timing::default(), AgentEnv::system(), stop);
         let create = async |name: &str| {
             let request = request(name, "web");
-            Name::of(&request).scope(control.create_service(request)).await
+            IdempotencyKey::from_request(&request).scope(control.create_service(request)).await
         };
         create("a").await.unwrap();
         assert_eq!(create("b").await.unwrap_err().kind(), ErrorKind::Conflict);

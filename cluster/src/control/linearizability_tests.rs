@@ -19,7 +19,7 @@ use crate::api::{
     Annotations, BlobKind, ContainerSpec, GetServiceRequest, ReplicatedService, ServiceSpec, StoreAction,
     StoreTransaction, TaskSpec, service_spec,
 };
-use crate::env::{Chance, Seeded};
+use crate::env::{Chance, SeededRng};
 use crate::store::MemoryStore;
 
 const CLIENTS: usize = 5;
@@ -28,7 +28,7 @@ const CALLS: usize = 12;
 /// Managers that take their time, answer before they have committed, or commit and do not answer.
 struct Slow {
     store: MemoryStore,
-    chance: Arc<Seeded>,
+    chance: Arc<SeededRng>,
 }
 
 impl Slow {
@@ -57,7 +57,7 @@ impl Store for Slow {
         self.pause().await;
         let fate = self.chance.number() % 8;
         if fate == 0 {
-            self.store.answer_late();
+            self.store.time_out_next_transaction();
         }
         let answer = self.store.submit(transaction).await;
         self.pause().await;
@@ -115,7 +115,7 @@ fn named(name: &str, replicas: u64) -> ServiceSpec {
 
 struct Client {
     control: ControlService,
-    chance: Arc<Seeded>,
+    chance: Arc<SeededRng>,
 }
 
 impl Client {
@@ -129,7 +129,7 @@ impl Client {
         loop {
             let mut request = Request::new(message.clone());
             request.metadata_mut().insert(REQUEST_METADATA, name.parse().unwrap());
-            match idempotency::Name::of(&request).scope(call(request)).await {
+            match idempotency::IdempotencyKey::from_request(&request).scope(call(request)).await {
                 Err(error) if error.kind() == ErrorKind::NoQuorum => tokio::task::yield_now().await,
                 answer => return answer,
             }
@@ -192,9 +192,9 @@ impl Client {
 
 /// Clients of one control API over [`Slow`] managers.
 fn clients(seed: u64, count: usize) -> (Vec<Client>, Arc<Slow>) {
-    let chance = Arc::new(Seeded::new(seed));
+    let chance = Arc::new(SeededRng::new(seed));
     let store = Arc::new(Slow { store: MemoryStore::new(), chance: chance.clone() });
-    let given = Surroundings { chance: chance.clone(), ..Surroundings::system() };
+    let given = AgentEnv { chance: chance.clone(), ..AgentEnv::system() };
     let stop = CancellationToken::new();
     let logs = LogBroker::new(store.clone(), given.clone(), stop.clone());
     let control = ControlService::new(store.clone(), None, logs, Timing::default(), given, stop);
@@ -279,7 +279,7 @@ impl Store for Silent {
     async fn submit(&self, transaction: StoreTransaction) -> Result<u64, ProposeError> {
         let is_first = self.asked.fetch_add(1, Ordering::SeqCst) == 0;
         if is_first {
-            self.store.answer_late();
+            self.store.time_out_next_transaction();
         }
         let answer = self.store.submit(transaction).await;
         if is_first && self.hangs { std::future::pending().await } else { answer }
@@ -290,7 +290,7 @@ impl Store for Silent {
 async fn the_allocator_has_no_turn_before_it_is_known_what_was_given_out() {
     for hangs in [false, true] {
         let store = Arc::new(Silent { store: MemoryStore::new(), hangs, asked: AtomicU64::default() });
-        let (given, stop) = (Surroundings::system(), CancellationToken::new());
+        let (given, stop) = (AgentEnv::system(), CancellationToken::new());
         let logs = LogBroker::new(store.clone(), given.clone(), stop.clone());
         let control = ControlService::new(store.clone(), None, logs, Timing::scaled(0.01), given, stop.clone());
         let creating = tokio::spawn({
@@ -309,7 +309,7 @@ async fn the_allocator_has_no_turn_before_it_is_known_what_was_given_out() {
             answer.ok().and_then(Result::err).map(|error| error.kind()),
             (!hangs).then_some(ErrorKind::NoQuorum)
         );
-        let turn = control.turn();
+        let turn = control.allocation_lock();
         assert!(turn.try_lock().is_err(), "what the service was given may be given to another");
         let running = tokio::spawn(control.run());
         drop(turn.lock().await);

@@ -28,7 +28,7 @@ struct Account {
 ///
 /// # Errors
 /// If the credentials cannot be read.
-pub(super) fn settle(
+pub(super) fn store_credentials(
     view: &View,
     spec: &mut ServiceSpec,
     id: impl FnOnce() -> String,
@@ -39,13 +39,13 @@ pub(super) fn settle(
         let ContainerSpec { image, registry_login, .. } = &mut spec.task.container;
         let known = view.blobs().get(registry_login.as_str()).filter(|login| login.kind == BlobKind::Login);
         // Another registry must not be told the password.
-        if known.and_then(|login| login.name().rsplit_once('@')).is_none_or(|(_, of)| of != registry(image)) {
+        if known.and_then(|login| login.name().rsplit_once('@')).is_none_or(|(_, of)| of != registry_host(image)) {
             registry_login.clear();
         }
         return Ok(None);
     }
-    let name = name(&header, spec)?;
-    let known = refs::blob_called(view, BlobKind::Login, &name);
+    let name = account_name(&header, spec)?;
+    let known = refs::blob_by_name(view, BlobKind::Login, &name);
     let login = match known {
         Some(known) => Blob::clone(known),
         None => Blob {
@@ -56,12 +56,12 @@ pub(super) fn settle(
         },
     };
     login.id.as_str().clone_into(&mut spec.task.container.registry_login);
-    let login = holding(login, header.as_bytes(), now_ns);
+    let login = with_new_credentials(login, header.as_bytes(), now_ns);
     Ok(login.map(|login| if known.is_some() { update(login) } else { create(login) }))
 }
 
 /// The credentials with another password, unless they have that.
-fn holding(mut login: Blob, header: &[u8], now_ns: i64) -> Option<Blob> {
+fn with_new_credentials(mut login: Blob, header: &[u8], now_ns: i64) -> Option<Blob> {
     if login.version(login.version).is_some_and(|present| present.data == header) {
         return None;
     }
@@ -76,7 +76,7 @@ fn holding(mut login: Blob, header: &[u8], now_ns: i64) -> Option<Blob> {
 ///
 /// # Errors
 /// If no service pulls with that account.
-pub(super) fn renew(view: &View, name: &str, header: &[u8], now_ns: i64) -> Result<Vec<StoreAction>, Error> {
+pub(super) fn update_password(view: &View, name: &str, header: &[u8], now_ns: i64) -> Result<Vec<StoreAction>, Error> {
     let is_of_service = |other: &str| {
         let (account, registry) = other.rsplit_once('@')?;
         Some(name.rsplit_once('@')? == (account.rsplit_once(':')?.0, registry))
@@ -86,12 +86,12 @@ pub(super) fn renew(view: &View, name: &str, header: &[u8], now_ns: i64) -> Resu
     if logins.peek().is_none() {
         return Err(Error::not_found(format!("no service pulls as {name}")));
     }
-    Ok(logins.filter_map(|login| holding(Blob::clone(login), header, now_ns)).map(update).collect())
+    Ok(logins.filter_map(|login| with_new_credentials(Blob::clone(login), header, now_ns)).map(update).collect())
 }
 
 /// Removes the credentials that are unused once `changed` is applied: by any service, and by any task that still has an
 /// earlier spec.
-pub(super) fn unused<'a>(view: &'a View, changed: &'a Service) -> impl Iterator<Item = StoreAction> + 'a {
+pub(super) fn remove_unused<'a>(view: &'a View, changed: &'a Service) -> impl Iterator<Item = StoreAction> + 'a {
     let services = move || {
         let others = view.services().values().map(AsRef::as_ref).filter(move |other: &&Service| other.id != changed.id);
         others.chain([changed]).filter(|service| !service.pending_delete)
@@ -102,14 +102,14 @@ pub(super) fn unused<'a>(view: &'a View, changed: &'a Service) -> impl Iterator<
     let is_under_way = move |service: &&Service| service.id == changed.id || service.phase() != Phase::Idle;
     let is_used = move |id: &str| {
         let has_task = |service: &Service| view.tasks_of_service(&service.id).any(|task| pulls(task, id));
-        services().any(|service| service.logs_in_with(id)) || services().filter(is_under_way).any(has_task)
+        services().any(|service| service.uses_registry_login(id)) || services().filter(is_under_way).any(has_task)
     };
     let unused = refs::blobs(view, BlobKind::Login).filter(move |login| !is_used(&login.id));
     unused.map(|login| remove(ObjectKind::Blob, login.id.clone()))
 }
 
 /// `ACCOUNT@REGISTRY`. Tokens without an account, and passwords that may be outdated, are stored per service.
-fn name(header: &str, spec: &ServiceSpec) -> Result<String, Error> {
+fn account_name(header: &str, spec: &ServiceSpec) -> Result<String, Error> {
     let config = GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
     let json = GeneralPurpose::new(&base64::alphabet::URL_SAFE, config).decode(header.trim()).ok();
     let account = json.and_then(|json| serde_json::from_slice::<Account>(&json).ok());
@@ -120,11 +120,11 @@ fn name(header: &str, spec: &ServiceSpec) -> Result<String, Error> {
         Account { username, refused: true } => format!("{username}:{service}"),
         Account { username, .. } => username,
     };
-    Ok(format!("{account}@{}", registry(&spec.task.container.image)))
+    Ok(format!("{account}@{}", registry_host(&spec.task.container.image)))
 }
 
 /// Where an image comes from.
-fn registry(image: &str) -> &str {
+fn registry_host(image: &str) -> &str {
     let is_host = |host: &&str| host.contains(['.', ':']) || *host == "localhost";
     image.split_once('/').map(|(host, _)| host).filter(is_host).unwrap_or("docker.io")
 }

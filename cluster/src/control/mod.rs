@@ -55,15 +55,15 @@ use crate::api::{
     WatchEventsResponse, WatchServiceRequest, WatchServiceResponse, WatchSwarmRequest, WatchSwarmResponse,
     WatchUsageRequest, WatchUsageResponse,
 };
-use crate::ca::Outside;
-use crate::env::Surroundings;
+use crate::ca::ExternalCaClient;
+use crate::env::AgentEnv;
 use crate::error::Error;
 use crate::logs::{LogBroker, Parts};
 use crate::raft::RaftNode;
-use crate::store::{ProposeError, Store, Turn, View};
-use crate::streams::Streams;
+use crate::store::{AllocationLock, ProposeError, Store, View};
+use crate::streams::StreamTasks;
 use crate::timing::Timing;
-use crate::usage::Looks;
+use crate::usage::UsageHub;
 
 pub(crate) use self::idempotency::REQUEST_METADATA;
 #[cfg(test)]
@@ -79,17 +79,17 @@ pub(crate) struct ControlService {
     /// Absent where the store is not replicated (under test).
     raft: Option<Arc<RaftNode>>,
     /// Absent under test.
-    outside: Option<Outside>,
+    outside: Option<ExternalCaClient>,
     logs: LogBroker,
-    looks: Looks,
+    looks: UsageHub,
     timing: Timing,
-    surroundings: Surroundings,
-    streams: Arc<Streams>,
-    writing: Arc<tokio::sync::Mutex<group_commit::Writing>>,
+    surroundings: AgentEnv,
+    streams: Arc<StreamTasks>,
+    writing: Arc<tokio::sync::Mutex<group_commit::WriteState>>,
     /// Signals that a proposal was submitted and its caller no longer waits for the outcome.
     left: Arc<tokio::sync::Notify>,
     /// Taken after `writing` by calls that give out addresses or ports.
-    giving: Turn,
+    giving: AllocationLock,
     /// Only in a dry run: avoids reading a network's addresses again for each created service.
     trial_addresses: Option<Arc<std::sync::Mutex<crate::allocator::AddressCache>>>,
     stop: CancellationToken,
@@ -102,39 +102,39 @@ impl ControlService {
         raft: Option<Arc<RaftNode>>,
         logs: LogBroker,
         timing: Timing,
-        surroundings: Surroundings,
+        surroundings: AgentEnv,
         stop: CancellationToken,
     ) -> Self {
-        let streams = Arc::new(Streams::new(surroundings.clock.clone()));
+        let streams = Arc::new(StreamTasks::new(surroundings.clock.clone()));
         Self {
             store,
             raft,
             outside: None,
             logs,
-            looks: Looks::default(),
+            looks: UsageHub::default(),
             timing,
             surroundings,
             streams,
             writing: Arc::default(),
             left: Arc::default(),
-            giving: Turn::default(),
+            giving: AllocationLock::default(),
             trial_addresses: None,
             stop,
         }
     }
 
     /// With a way to certificate authorities outside of the swarm.
-    pub(crate) fn with_outside(self, outside: Outside) -> Self {
+    pub(crate) fn with_external_ca(self, outside: ExternalCaClient) -> Self {
         Self { outside: Some(outside), ..self }
     }
 
     /// Sets the registry through which nodes report their tasks' resource usage.
-    pub(crate) fn with_looks(self, looks: Looks) -> Self {
+    pub(crate) fn with_usage_watchers(self, looks: UsageHub) -> Self {
         Self { looks, ..self }
     }
 
     /// The lock that the allocator must also hold while it allocates addresses and ports.
-    pub(crate) fn turn(&self) -> Turn {
+    pub(crate) fn allocation_lock(&self) -> AllocationLock {
         self.giving.clone()
     }
 
@@ -143,7 +143,7 @@ impl ControlService {
         // Cancel safe: the next leader knows what was committed.
         tokio::select! {
             () = self.stop.cancelled() => {}
-            () = self.settle_what_is_left() => {}
+            () = self.resolve_abandoned_proposals() => {}
         }
         self.streams.stop().await;
     }
@@ -151,13 +151,13 @@ impl ControlService {
     /// A view with everything that was committed before this call.
     async fn read(&self) -> Result<Arc<View>, Error> {
         if let Some(raft) = &self.raft {
-            raft.read_barrier().await.map_err(|error| refusal(&error).untouched())?;
+            raft.read_barrier().await.map_err(|error| propose_error_to_api(&error).untouched())?;
         }
         Ok(self.store.view())
     }
 }
 
-fn refusal(error: &ProposeError) -> Error {
+fn propose_error_to_api(error: &ProposeError) -> Error {
     match error {
         ProposeError::Conflict(_) => Error::new(ErrorKind::OutOfSequence, crate::error::chain(error)),
         ProposeError::TooLarge { .. } => Error::bad_argument(error.to_string()),
@@ -181,7 +181,7 @@ fn out_of_sequence(what: &str) -> Error {
 }
 
 /// A stream as gRPC sends it.
-fn sent<T: 'static>(stream: Stream<T>) -> Response<BoxStream<'static, Result<T, Status>>> {
+fn to_grpc_stream<T: 'static>(stream: Stream<T>) -> Response<BoxStream<'static, Result<T, Status>>> {
     Response::new(stream.map(|item| item.map_err(Status::from)).boxed())
 }
 
@@ -198,7 +198,7 @@ macro_rules! delegate {
             type OpenTunnelStream = Parts;
 
             $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
-                let name = idempotency::Name::of(&request);
+                let name = idempotency::IdempotencyKey::from_request(&request);
                 Ok(name.scope(self.$method(request)).await.map(Response::new)?)
             })*
 
@@ -206,42 +206,42 @@ macro_rules! delegate {
                 &self,
                 request: Request<WatchServiceRequest>,
             ) -> Result<Response<Self::WatchServiceStream>, Status> {
-                Ok(self.watch_service(request.into_inner()).await.map(sent)?)
+                Ok(self.watch_service(request.into_inner()).await.map(to_grpc_stream)?)
             }
 
             async fn watch_swarm(
                 &self,
                 request: Request<WatchSwarmRequest>,
             ) -> Result<Response<Self::WatchSwarmStream>, Status> {
-                Ok(self.watch_swarm(request.into_inner()).await.map(sent)?)
+                Ok(self.watch_swarm(request.into_inner()).await.map(to_grpc_stream)?)
             }
 
             async fn service_logs(
                 &self,
                 request: Request<ServiceLogsRequest>,
             ) -> Result<Response<Self::ServiceLogsStream>, Status> {
-                Ok(self.service_logs(request.into_inner()).await.map(sent)?)
+                Ok(self.service_logs(request.into_inner()).await.map(to_grpc_stream)?)
             }
 
             async fn watch_events(
                 &self,
                 request: Request<WatchEventsRequest>,
             ) -> Result<Response<Self::WatchEventsStream>, Status> {
-                Ok(self.watch_events(request.into_inner()).await.map(sent)?)
+                Ok(self.watch_events(request.into_inner()).await.map(to_grpc_stream)?)
             }
 
             async fn watch_usage(
                 &self,
                 request: Request<WatchUsageRequest>,
             ) -> Result<Response<Self::WatchUsageStream>, Status> {
-                Ok(self.watch_usage(request.into_inner()).await.map(sent)?)
+                Ok(self.watch_usage(request.into_inner()).await.map(to_grpc_stream)?)
             }
 
             async fn save_snapshot(
                 &self,
                 request: Request<SaveSnapshotRequest>,
             ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
-                Ok(self.save_snapshot(request.into_inner()).await.map(sent)?)
+                Ok(self.save_snapshot(request.into_inner()).await.map(to_grpc_stream)?)
             }
 
             async fn open_tunnel(

@@ -9,7 +9,7 @@ use super::spec::{check_name, invalid};
 use crate::error::Error;
 use crate::model::subnet::{self, SubnetError};
 use crate::model::{IpamConfig, Network, NetworkSpec, Node, PREDEFINED_NETWORKS, chosen_vni, is_encrypted};
-use crate::store::{View, check_since};
+use crate::store::{View, check_min_level};
 
 /// IPv4's smallest, and the largest that a link can have.
 const MTU_MIN: u32 = 68;
@@ -27,7 +27,7 @@ pub(super) fn check_network(view: &View, spec: &mut NetworkSpec) -> Result<(), E
         spec.driver = "overlay".into();
     }
     if !spec.config_from.is_empty() {
-        check_nodes_own(spec)?;
+        check_node_local(spec)?;
     } else if spec.driver != "overlay" {
         return Err(invalid(format!("network driver {:?} cannot span nodes: use overlay", spec.driver)));
     }
@@ -36,7 +36,7 @@ pub(super) fn check_network(view: &View, spec: &mut NetworkSpec) -> Result<(), E
         return Err(Error::forbidden(format!("operation is not permitted on predefined {name} network")));
     }
     let live = || view.networks().values().filter(|network| !network.pending_delete);
-    if view.networks_called(name).any(|network| !network.pending_delete) {
+    if view.networks_named(name).any(|network| !network.pending_delete) {
         return Err(Error::conflict(format!("network with name {name} already exists")));
     }
     if spec.ingress && live().any(|network| network.spec.ingress) {
@@ -44,26 +44,26 @@ pub(super) fn check_network(view: &View, spec: &mut NetworkSpec) -> Result<(), E
     }
     check_driver_options(spec)?;
     if spec.ipam.len() > 1 {
-        check_several(view, spec)?;
+        check_multiple_subnets(view, spec)?;
     }
     // What the allocator chooses, it has compared with the others.
     if !spec.ipam.is_empty() {
         // One that the allocator has not seen yet is going to have what it asks for.
         let both =
             live().flat_map(|network| [&network.ipam, &network.spec.ipam].map(|ipam| (&ipam[..], network.name())));
-        let taken = subnet::taken(both);
+        let taken = subnet::named_subnets(both);
         subnet::check_all(&spec.ipam, name, taken).map_err(|error| match error {
             SubnetError::Taken { .. } => Error::conflict(format!("invalid pool request: {error}")),
             _ => invalid(error.to_string()),
         })?;
     }
-    spec.ipam.iter().try_for_each(|config| check_no_node_is_in(view, config))?;
-    spec.ipam.iter().try_for_each(|config| check_no_node_reaches(view, config))?;
+    spec.ipam.iter().try_for_each(|config| check_node_address_overlap(view, config))?;
+    spec.ipam.iter().try_for_each(|config| check_node_route_overlap(view, config))?;
     check_ipv6(live(), spec)
 }
 
 /// Whether an overlay can have several subnets.
-fn check_several(view: &View, spec: &NetworkSpec) -> Result<(), Error> {
+fn check_multiple_subnets(view: &View, spec: &NetworkSpec) -> Result<(), Error> {
     if spec.ingress {
         return Err(invalid(
             "the network of the routing mesh has one subnet: leave out the others, or take a larger one",
@@ -72,7 +72,7 @@ fn check_several(view: &View, spec: &NetworkSpec) -> Result<(), Error> {
     if spec.ipam.iter().any(|config| config.subnet.is_empty()) {
         return Err(invalid("subnets are not chosen automatically when there are several: name each with --subnet"));
     }
-    check_since(view, SEVERAL_SUBNETS_SINCE, "a network with several subnets")
+    check_min_level(view, SEVERAL_SUBNETS_SINCE, "a network with several subnets")
         .map_err(|error| Error::conflict(error.to_string()))
 }
 
@@ -98,7 +98,7 @@ fn check_ipv6<'a>(live: impl Iterator<Item = &'a Arc<Network>>, spec: &NetworkSp
 }
 
 /// Validates a node-local network, which each node creates from its own configuration.
-fn check_nodes_own(spec: &NetworkSpec) -> Result<(), Error> {
+fn check_node_local(spec: &NetworkSpec) -> Result<(), Error> {
     if !["macvlan", "ipvlan", "bridge"].contains(&spec.driver.as_str()) {
         return Err(invalid(format!(
             "a {} network has no settings of the nodes: leave out --config-from, or take macvlan or ipvlan",
@@ -115,7 +115,7 @@ fn check_nodes_own(spec: &NetworkSpec) -> Result<(), Error> {
 }
 
 /// Containers on such a network could not reach the node, and replies from published ports would be misrouted.
-fn check_no_node_is_in(view: &View, config: &IpamConfig) -> Result<(), Error> {
+fn check_node_address_overlap(view: &View, config: &IpamConfig) -> Result<(), Error> {
     let Ok(subnet) = config.subnet.parse::<Ipv4Net>() else { return Ok(()) };
     let is_in = |address: &str| address.parse::<Ipv4Addr>().is_ok_and(|address| subnet.contains(&address));
     for node in view.nodes().values() {
@@ -130,7 +130,7 @@ fn check_no_node_is_in(view: &View, config: &IpamConfig) -> Result<(), Error> {
 }
 
 /// Containers on such a network could not reach the routed range, and replies to it would end on the overlay.
-fn check_no_node_reaches(view: &View, config: &IpamConfig) -> Result<(), Error> {
+fn check_node_route_overlap(view: &View, config: &IpamConfig) -> Result<(), Error> {
     let Ok(subnet) = config.subnet.parse::<Ipv4Net>() else { return Ok(()) };
     for node in view.nodes().values().filter(|node| !node.is_down()) {
         if let Some(route) = routes(node).find(|route| subnet::overlap(route, &subnet)) {
@@ -152,7 +152,7 @@ fn routes(node: &Node) -> impl Iterator<Item = Ipv4Net> {
 
 /// Describes a route conflict of a node that joined after the networks were created; its tasks keep running. `taken`
 /// holds the networks' subnets.
-pub(super) fn clash(node: &Node, taken: &[(Ipv4Net, &str)]) -> Option<String> {
+pub(super) fn route_conflict(node: &Node, taken: &[(Ipv4Net, &str)]) -> Option<String> {
     routes(node).find_map(|route| {
         let (subnet, network) = taken.iter().find(|(subnet, _)| subnet::overlap(&route, subnet))?;
         Some(format!("subnet {subnet} of network {network} overlaps with {route}, which the node reaches elsewhere"))
@@ -189,8 +189,8 @@ mod tests {
         let description = Some(NodeDescription { routes, ..NodeDescription::default() });
         let node = Node { description, ..Node::default() };
         let subnets = ["10.1.0.0/24", "10.0.3.0/24"].map(|subnet| (subnet.parse::<Ipv4Net>().unwrap(), "app"));
-        assert_eq!(clash(&node, &subnets[..1]), None);
-        let told = clash(&node, &subnets).unwrap();
+        assert_eq!(route_conflict(&node, &subnets[..1]), None);
+        let told = route_conflict(&node, &subnets).unwrap();
         assert!(told.starts_with("subnet 10.0.3.0/24 of network app overlaps with 10.0.0.0/16,"), "{told}");
     }
 

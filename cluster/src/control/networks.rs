@@ -21,35 +21,39 @@ impl ControlService {
     ) -> Result<CreateNetworkResponse, Error> {
         let request = request.into_inner();
         self.await_removals(&request.spec.clone().unwrap_or_default().into()).await?;
-        let id = self.make_network(request).await?;
-        let network = self.allocated(&id).await?;
+        let id = self.store_new_network(request).await?;
+        let network = self.wait_for_network_allocation(&id).await?;
         Ok(CreateNetworkResponse { network: Some(network.into()) })
     }
 
     /// Waits a while for networks that are being removed and overlap this one: they keep their addresses until their
     /// last task is gone. Also waits for the previous ingress network, as no node can have two.
     async fn await_removals(&self, asked: &NetworkSpec) -> Result<(), Error> {
-        let wanted = subnet::taken(std::iter::once((asked.ipam.as_slice(), "")));
+        let wanted = subnet::named_subnets(std::iter::once((asked.ipam.as_slice(), "")));
         let holder = |view: &View| {
             let going = view.networks().values().filter(|network| network.pending_delete);
-            let mut held = subnet::taken(going.map(|network| (network.ipam.as_slice(), network.name()))).into_iter();
+            let mut held =
+                subnet::named_subnets(going.map(|network| (network.ipam.as_slice(), network.name()))).into_iter();
             let found = held.find(|(held, _)| wanted.iter().any(|(wanted, _)| subnet::overlap(held, wanted)));
             let in_use = found.map(|(subnet, name)| format!("subnet {subnet} is in use by network {name}"));
             in_use.or_else(|| {
-                Some(format!("the routing mesh has network {}", last_mesh(view).filter(|_| asked.ingress)?.name()))
+                Some(format!(
+                    "the routing mesh has network {}",
+                    ingress_being_removed(view).filter(|_| asked.ingress)?.name()
+                ))
             })
         };
         let mut views = self.store.watch();
         let waiting = views.wait_for(|view| holder(view).is_none());
-        let _ = self.surroundings.clock.limit(self.timing.proposal(), waiting).await;
+        let _ = self.surroundings.clock.timeout(self.timing.proposal_timeout(), waiting).await;
         let Some(in_use) = holder(&self.store.view()) else { return Ok(()) };
         Err(Error::in_use(format!("{in_use}, which is being removed: try again when its tasks have stopped")))
     }
 
     /// Stores the network and returns its ID. The allocator assigns its addresses.
-    pub(super) async fn make_network(&self, request: CreateNetworkRequest) -> Result<String, Error> {
+    pub(super) async fn store_new_network(&self, request: CreateNetworkRequest) -> Result<String, Error> {
         let asked = request.spec.ok_or_else(|| Error::bad_argument("no specification given"))?;
-        spec::check_room("a network", &asked)?;
+        spec::check_encoded_size("a network", &asked)?;
         let asked = NetworkSpec::from(asked);
         let id = self.surroundings.chance.id();
         let made = self.write(|view| {
@@ -71,13 +75,13 @@ impl ControlService {
     pub(super) async fn get_network(&self, request: Request<GetNetworkRequest>) -> Result<GetNetworkResponse, Error> {
         let view = self.read().await?;
         let network = refs::network(&view, &request.into_inner().r#ref)?;
-        let lacking = view.nodes().values().filter(|node| node.lacks(&network.id));
+        let lacking = view.nodes().values().filter(|node| node.has_network_failure(&network.id));
         let nodes: BTreeMap<&NodeId, &Arc<Node>> =
             view.nodes_of_network(&network.id).chain(lacking).map(|node| (&node.id, node)).collect();
-        let taken = subnet::taken(std::iter::once((network.ipam.as_slice(), network.name())));
+        let taken = subnet::named_subnets(std::iter::once((network.ipam.as_slice(), network.name())));
         let shown = |node: &Arc<Node>| {
             let mut node = Node::clone(node);
-            if let Some(clash) = network_spec::clash(&node, &taken) {
+            if let Some(clash) = network_spec::route_conflict(&node, &taken) {
                 let report = node.network_report.get_or_insert_default();
                 report.failures.entry(network.id.to_string()).or_insert(clash);
             }
@@ -109,14 +113,14 @@ impl ControlService {
     }
 
     /// Waits for the allocator. If allocation fails, the network is removed, so that the error leaves nothing behind.
-    async fn allocated(&self, id: &str) -> Result<Network, Error> {
+    async fn wait_for_network_allocation(&self, id: &str) -> Result<Network, Error> {
         let mut views = self.store.watch();
         let decided = |view: &View| {
             let is_decided = |network: &Network| network.vni != 0 || !network.allocation_error.is_empty();
             view.networks().get(id).is_none_or(|network| !network.is_overlay() || is_decided(network))
         };
         let waiting = views.wait_for(|view| decided(view));
-        let _ = self.surroundings.clock.limit(self.timing.proposal(), waiting).await;
+        let _ = self.surroundings.clock.timeout(self.timing.proposal_timeout(), waiting).await;
         let view = self.store.view();
         let Some(network) = view.networks().get(id) else {
             return Err(Error::not_found(format!("network {id} not found")));
@@ -141,7 +145,7 @@ fn is_live(task: &Task) -> bool {
 }
 
 /// The mesh's network that is being removed, while nodes carry it for tasks that are being stopped.
-fn last_mesh(view: &View) -> Option<&Arc<Network>> {
+fn ingress_being_removed(view: &View) -> Option<&Arc<Network>> {
     let answers = |task: &Task| view.node_of(task).is_some_and(|node| !node.is_down());
     let mut going = view.networks().values().filter(|network| network.spec.ingress && network.pending_delete);
     going.find(|network| view.tasks_of_network(&network.id).any(|task| is_live(task) && answers(task)))

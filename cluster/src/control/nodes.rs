@@ -11,7 +11,7 @@ use crate::api::{
     self, GetNodeRequest, GetNodeResponse, ListNodesRequest, ListNodesResponse, ObjectKind, RemoveNodeRequest,
     RemoveNodeResponse, UpdateNodeRequest, UpdateNodeResponse,
 };
-use crate::ca::refuse_until;
+use crate::ca::blacklist_expiry;
 use crate::error::Error;
 use crate::model::{Cluster, Node, NodeRole, NodeSpec, NodeState, Reachability, subnet};
 use crate::store::{View, remove, update};
@@ -19,25 +19,32 @@ use crate::store::{View, remove, update};
 impl ControlService {
     pub(super) async fn list_nodes(&self, _: Request<ListNodesRequest>) -> Result<ListNodesResponse, Error> {
         let view = self.read().await?;
-        let taken = taken(&view);
-        let shown = |node: &Arc<Node>| with_clash(self.with_raft(node), network_spec::clash(node, &taken));
+        let taken = used_subnets(&view);
+        let shown = |node: &Arc<Node>| {
+            with_route_conflict(self.with_raft_status(node), network_spec::route_conflict(node, &taken))
+        };
         Ok(ListNodesResponse { nodes: view.nodes().values().map(shown).collect() })
     }
 
     pub(super) async fn get_node(&self, request: Request<GetNodeRequest>) -> Result<GetNodeResponse, Error> {
         let view = self.read().await?;
         let node = refs::node(&view, &request.into_inner().r#ref)?;
-        Ok(GetNodeResponse { node: Some(with_clash(self.with_raft(&node), network_spec::clash(&node, &taken(&view)))) })
+        Ok(GetNodeResponse {
+            node: Some(with_route_conflict(
+                self.with_raft_status(&node),
+                network_spec::route_conflict(&node, &used_subnets(&view)),
+            )),
+        })
     }
 
     pub(super) async fn update_node(&self, request: Request<UpdateNodeRequest>) -> Result<UpdateNodeResponse, Error> {
         let request = request.into_inner();
         let spec = request.spec.ok_or_else(|| Error::bad_argument("no node specification given"))?;
-        spec::check_room("a node", &spec)?;
+        spec::check_encoded_size("a node", &spec)?;
         let spec = NodeSpec::from(spec);
         let node = refs::node(&self.store.view(), &request.r#ref)?;
         if spec.desired_role == NodeRole::Worker && node.manager_status.is_some() {
-            self.meet_managers(&node).await;
+            self.wait_for_voters(&node).await;
         }
         let id = self
             .write(|view| {
@@ -55,12 +62,12 @@ impl ControlService {
             })
             .await?;
         let view = self.store.view();
-        Ok(UpdateNodeResponse { node: view.nodes().get(&id).map(|node| self.with_raft(node)) })
+        Ok(UpdateNodeResponse { node: view.nodes().get(&id).map(|node| self.with_raft_status(node)) })
     }
 
     pub(super) async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Result<RemoveNodeResponse, Error> {
         let request = request.into_inner();
-        self.see_demotion_through(&request.r#ref).await;
+        self.wait_for_demotion(&request.r#ref).await;
         let id = self
             .write(|view| {
                 let node = refs::node(view, &request.r#ref)?;
@@ -79,7 +86,7 @@ impl ControlService {
                     )));
                 }
                 // After a leader change, a live node is not known to be alive until it registers again.
-                if !node.is_down() && node.has_come() && !request.force {
+                if !node.is_down() && node.has_registered() && !request.force {
                     return Err(Error::conflict(format!(
                         "node {} is not down and can't be removed: have it leave (\"skep swarm leave\" there), or use --force",
                         node.id
@@ -91,7 +98,7 @@ impl ControlService {
                     let now_ns = self.surroundings.clock.now_ns();
                     let now = now_ns / SECOND_NS;
                     cluster.blacklisted_nodes.retain(|_, until| *until > now);
-                    cluster.blacklisted_nodes.insert(node.id.clone(), refuse_until(&cluster, now_ns));
+                    cluster.blacklisted_nodes.insert(node.id.clone(), blacklist_expiry(&cluster, now_ns));
                     actions.push(update(cluster));
                 }
                 Ok((actions, node.id.clone()))
@@ -101,20 +108,20 @@ impl ControlService {
     }
 
     /// Waits until a node that is being demoted is a worker, or the timeout passes.
-    async fn see_demotion_through(&self, reference: &str) {
+    async fn wait_for_demotion(&self, reference: &str) {
         let mut views = self.store.watch();
         let is_through = |view: &Arc<View>| !refs::node(view, reference).is_ok_and(|node| is_being_demoted(&node));
         // Cancel safe: both arms only wait. Where this manager leads no more, perhaps for being demoted, the next one waits.
         tokio::select! {
             () = self.stop.cancelled() => {}
-            _ = self.surroundings.clock.limit(self.timing.request(), views.wait_for(is_through)) => {}
+            _ = self.surroundings.clock.timeout(self.timing.request_timeout(), views.wait_for(is_through)) => {}
         }
     }
 
     /// Gives the other managers time to be heard of, and to get their vote, where `node` could not be demoted without them.
-    async fn meet_managers(&self, node: &Node) {
+    async fn wait_for_voters(&self, node: &Node) {
         let Some(raft) = &self.raft else { return };
-        raft.meet_voters().await;
+        raft.wait_for_voters().await;
         if self.check_demotion(&self.store.view(), node).is_ok() {
             return;
         }
@@ -125,8 +132,8 @@ impl ControlService {
         let mut views = self.store.watch();
         let all_vote = views.wait_for(|view| !view.nodes().values().any(|other| is_promoted(other)));
         // A manager that does not become a voter in time is not counted.
-        let _ = self.surroundings.clock.limit(self.timing.request(), all_vote).await;
-        raft.meet_voters().await;
+        let _ = self.surroundings.clock.timeout(self.timing.request_timeout(), all_vote).await;
+        raft.wait_for_voters().await;
     }
 
     fn is_member(&self, node_id: &str) -> bool {
@@ -159,7 +166,7 @@ impl ControlService {
 
     /// Adds leadership and reachability, which come from Raft and are never stored. A manager is shown as a voter only
     /// once the membership change is complete: an operator who relied on it earlier could stop one manager too many.
-    pub(super) fn with_raft(&self, node: &Node) -> api::Node {
+    pub(super) fn with_raft_status(&self, node: &Node) -> api::Node {
         let mut node = node.clone();
         let Some(raft) = &self.raft else { return node.into() };
         let member = raft.members().into_iter().find(|member| member.voter && node.id == member.node_id);
@@ -168,8 +175,8 @@ impl ControlService {
                 status.addr = member.addr;
                 status.leader = member.raft_id == raft.id();
                 if status.leader {
-                    status.trouble = raft.trouble().unwrap_or_default();
-                } else if status.trouble.is_empty() && raft.only_calls(member.raft_id) {
+                    status.trouble = raft.storage_error().unwrap_or_default();
+                } else if status.trouble.is_empty() && raft.is_inbound_only(member.raft_id) {
                     status.trouble = format!("it runs: is {} closed by a firewall?", status.addr);
                 }
                 status.set_reachability(match raft.is_reachable(member.raft_id) {
@@ -185,13 +192,13 @@ impl ControlService {
 }
 
 /// The subnets of all networks.
-fn taken(view: &View) -> Vec<(Ipv4Net, &str)> {
+fn used_subnets(view: &View) -> Vec<(Ipv4Net, &str)> {
     let networks = view.networks().values().filter(|network| !network.pending_delete);
-    subnet::taken(networks.map(|network| (network.ipam.as_slice(), network.name())))
+    subnet::named_subnets(networks.map(|network| (network.ipam.as_slice(), network.name())))
 }
 
 /// Sets a route conflict as the node's status message, unless it already has one.
-fn with_clash(mut node: api::Node, clash: Option<String>) -> api::Node {
+fn with_route_conflict(mut node: api::Node, clash: Option<String>) -> api::Node {
     if let Some((status, clash)) = node.status.as_mut().zip(clash)
         && status.message.is_empty()
     {

@@ -15,22 +15,22 @@ impl ControlService {
         let control = self.clone();
         let tell = move |before: Option<&View>, view: &View| {
             let mut told = match before {
-                Some(before) => news(before, view)?,
-                None => whole(view),
+                Some(before) => delta_since(before, view)?,
+                None => full_snapshot(view),
             };
             for node in &mut told.nodes {
                 if let Some(known) = view.nodes().get(node.id.as_str()) {
-                    *node = control.with_raft(known);
+                    *node = control.with_raft_status(known);
                 }
             }
             Some(told)
         };
-        let told = self.watched(tell, |_| false);
-        Ok(if request.parts { chunking::split(told) } else { told })
+        let told = self.spawn_watch_stream(tell, |_| false);
+        Ok(if request.parts { chunking::split_responses(told) } else { told })
     }
 }
 
-fn whole(view: &View) -> WatchSwarmResponse {
+fn full_snapshot(view: &View) -> WatchSwarmResponse {
     let services = view.services().values().filter(|service| !service.pending_delete);
     let networks = view.networks().values().filter(|network| !network.pending_delete);
     WatchSwarmResponse {
@@ -43,15 +43,15 @@ fn whole(view: &View) -> WatchSwarmResponse {
 }
 
 /// The changes since an older state; `None` if nothing reported has changed.
-fn news(before: &View, view: &View) -> Option<WatchSwarmResponse> {
-    let Some(changed) = view.changed_since(before.version()) else { return Some(whole(view)) };
+fn delta_since(before: &View, view: &View) -> Option<WatchSwarmResponse> {
+    let Some(changed) = view.changed_since(before.version()) else { return Some(full_snapshot(view)) };
     let mut gone_ids = Vec::new();
     let news = WatchSwarmResponse {
         changes: true,
-        nodes: present(view.nodes(), &changed.nodes, |_| true, &mut gone_ids),
-        services: present(view.services(), &changed.services, |service| !service.pending_delete, &mut gone_ids),
-        tasks: present(view.tasks(), &changed.tasks, |_| true, &mut gone_ids),
-        networks: present(view.networks(), &changed.networks, |network| !network.pending_delete, &mut gone_ids),
+        nodes: collect_changed(view.nodes(), &changed.nodes, |_| true, &mut gone_ids),
+        services: collect_changed(view.services(), &changed.services, |service| !service.pending_delete, &mut gone_ids),
+        tasks: collect_changed(view.tasks(), &changed.tasks, |_| true, &mut gone_ids),
+        networks: collect_changed(view.networks(), &changed.networks, |network| !network.pending_delete, &mut gone_ids),
         gone_ids,
         more: false,
     };
@@ -60,7 +60,7 @@ fn news(before: &View, view: &View) -> Option<WatchSwarmResponse> {
 }
 
 /// The objects of those that are there for their users; the ids of the others go to `gone`.
-fn present<K: Ord + Display, V: Clone + Into<T>, T>(
+fn collect_changed<K: Ord + Display, V: Clone + Into<T>, T>(
     table: &Table<K, V>,
     ids: &BTreeSet<K>,
     is_there: impl Fn(&V) -> bool,
@@ -102,7 +102,7 @@ mod tests {
             let before = view.clone();
             let transaction = StoreTransaction { actions, ..StoreTransaction::default() };
             view.apply(&transaction, before.version() + 1).unwrap();
-            (view.clone(), news(&before, &view).map(ids))
+            (view.clone(), delta_since(&before, &view).map(ids))
         };
         let told = |ids: [&str; 5]| Some(ids.map(str::to_owned));
         let service = Service { id: "s".into(), ..Service::default() };
@@ -116,14 +116,14 @@ mod tests {
         ];
         let (view, said) = after(begun);
         assert_eq!(
-            (said, ids(whole(&view))),
+            (said, ids(full_snapshot(&view))),
             (told(["n", "s", "a b", "w", ""]), ["n", "s", "a b", "w", ""].map(str::to_owned))
         );
         let task = Task::clone(&view.tasks()["b"]);
         assert_eq!(after(vec![update(task), remove(ObjectKind::Task, "a")]).1, told(["", "", "b", "", "a"]));
         let leaving = Service { pending_delete: true, ..Service::clone(&view.services()["s"]) };
         let (view, said) = after(vec![update(leaving)]);
-        assert_eq!((said, &*ids(whole(&view))[1]), (told(["", "", "", "", "s"]), ""));
+        assert_eq!((said, &*ids(full_snapshot(&view))[1]), (told(["", "", "", "", "s"]), ""));
         assert_eq!(after(Vec::new()).1, None);
     }
 }

@@ -16,12 +16,14 @@ const REPORT_MS: u64 = 500;
 /// # Errors
 /// What holds one of the ports, or why it is unavailable.
 pub(super) fn check(view: &View, ports: &[PortConfig], own: Option<&str>) -> Result<(), Error> {
-    check_own_ports(view, ports, own)?;
+    check_reserved_ports(view, ports, own)?;
     check_listeners(view, ports, own)?;
     check_host_addresses(view, ports)?;
     for port in ports.iter().filter(|port| port.published_port != 0) {
         let mut others = view.services().values().filter(|other| Some(other.id.as_str()) != own);
-        let Some((other, taken)) = others.find_map(|other| Some((other, other.port_against(port)?))) else { continue };
+        let Some((other, taken)) = others.find_map(|other| Some((other, other.conflicting_port(port)?))) else {
+            continue;
+        };
         let mode = match (port.is_ingress(), taken.is_ingress()) {
             (true, true) => "",
             (_, false) => " as a host-published port",
@@ -39,19 +41,19 @@ pub(super) fn check(view: &View, ports: &[PortConfig], own: Option<&str>) -> Res
 impl ControlService {
     /// Waits briefly if a node is reported to use one of the ports: a client that has just removed a container there
     /// may arrive before the node's report. `own` names the service on an update.
-    pub(super) async fn outwait_listeners(&self, ports: &[PortConfig], own: Option<&str>) {
+    pub(super) async fn wait_for_free_ports(&self, ports: &[PortConfig], own: Option<&str>) {
         let is_free = |view: &Arc<View>| check_listeners(view, ports, own).is_ok();
         if !is_free(&self.store.view()) {
             let mut views = self.store.watch();
             // Where it stays so, it is refused.
-            let _ = self.surroundings.clock.limit(self.timing.scale(REPORT_MS), views.wait_for(is_free)).await;
+            let _ = self.surroundings.clock.timeout(self.timing.scale(REPORT_MS), views.wait_for(is_free)).await;
         }
     }
 }
 
 /// The ports by which the nodes reach each other are theirs: published, they would lead into the mesh on every node, and in host
 /// mode no task could start. One that the service has in host mode, or may go back to, stays: it may run where the port is free.
-fn check_own_ports(view: &View, ports: &[PortConfig], own: Option<&str>) -> Result<(), Error> {
+fn check_reserved_ports(view: &View, ports: &[PortConfig], own: Option<&str>) -> Result<(), Error> {
     let of_managers = |port: &PortConfig| {
         let managers = view.nodes().values().filter_map(|node| node.manager_status.as_ref());
         let mut numbers = managers.filter_map(|status| status.addr.rsplit_once(':')?.1.parse::<u32>().ok());

@@ -37,7 +37,7 @@ fn find<K: Ord + Borrow<str>, V>(
 }
 
 /// Whether an id is one of those that were asked for: none means all.
-pub(super) fn is_among(ids: &BTreeSet<String>, id: &str) -> bool {
+pub(super) fn matches_id_filter(ids: &BTreeSet<String>, id: &str) -> bool {
     ids.is_empty() || ids.contains(id)
 }
 
@@ -46,7 +46,7 @@ pub(super) fn is_among(ids: &BTreeSet<String>, id: &str) -> bool {
 /// # Errors
 /// If there is none, or more than one.
 pub(super) fn service(view: &View, reference: &str) -> Result<Arc<Service>, Error> {
-    let named = view.services_called(reference).cloned();
+    let named = view.services_named(reference).cloned();
     find("service", reference, view.services(), named, |service| !service.pending_delete)
 }
 
@@ -55,7 +55,7 @@ pub(super) fn service(view: &View, reference: &str) -> Result<Arc<Service>, Erro
 /// # Errors
 /// If there is none, or more than one.
 pub(super) fn network(view: &View, reference: &str) -> Result<Arc<Network>, Error> {
-    let named = view.networks_called(reference).cloned();
+    let named = view.networks_named(reference).cloned();
     find("network", reference, view.networks(), named, |network| !network.pending_delete)
 }
 
@@ -64,7 +64,7 @@ pub(super) fn network(view: &View, reference: &str) -> Result<Arc<Network>, Erro
 /// # Errors
 /// If there is none, or more than one.
 pub(super) fn blob(view: &View, kind: BlobKind, reference: &str) -> Result<Arc<Blob>, Error> {
-    let named = view.blobs_called(reference).cloned();
+    let named = view.blobs_named(reference).cloned();
     find(&kind.to_string(), reference, view.blobs(), named, |blob| blob.kind == kind)
 }
 
@@ -74,17 +74,21 @@ pub(super) fn blobs(view: &View, kind: BlobKind) -> impl Iterator<Item = &Arc<Bl
 }
 
 /// The one of that name.
-pub(super) fn blob_called<'a>(view: &'a View, kind: BlobKind, name: &str) -> Option<&'a Arc<Blob>> {
-    view.blobs_called(name).find(|blob| blob.kind == kind)
+pub(super) fn blob_by_name<'a>(view: &'a View, kind: BlobKind, name: &str) -> Option<&'a Arc<Blob>> {
+    view.blobs_named(name).find(|blob| blob.kind == kind)
 }
 
 /// What a service refers to: by its whole id, or by its name where no id is given.
 ///
 /// # Errors
 /// If there is none.
-pub(super) fn referred(view: &View, kind: BlobKind, reference: &BlobReference) -> Result<Arc<Blob>, Error> {
+pub(super) fn resolve_blob_reference(
+    view: &View,
+    kind: BlobKind,
+    reference: &BlobReference,
+) -> Result<Arc<Blob>, Error> {
     let found = match reference.blob_id.as_str() {
-        "" => blob_called(view, kind, &reference.name),
+        "" => blob_by_name(view, kind, &reference.name),
         id => view.blobs().get(id).filter(|blob| blob.kind == kind),
     };
     found.cloned().ok_or_else(|| Error::not_found(format!("{kind} not found: {}", reference.name)))

@@ -16,16 +16,16 @@ pub(crate) fn runs(view: &View, service: &Service) -> Vec<JobRun> {
     for task in view.tasks_of_service(&service.id) {
         match task.job_iteration {
             Some(iteration) => iterations.entry(iteration).or_default().push(task),
-            None => runs.push(run(view, None, &[task])),
+            None => runs.push(to_job_run(view, None, &[task])),
         }
     }
-    runs.extend(iterations.iter().map(|(iteration, tasks)| run(view, Some(*iteration), tasks)));
+    runs.extend(iterations.iter().map(|(iteration, tasks)| to_job_run(view, Some(*iteration), tasks)));
     runs.sort_by_key(|run| std::cmp::Reverse((run.started_ns, run.iteration)));
     runs
 }
 
-fn run(view: &View, iteration: Option<u64>, tasks: &[&Task]) -> JobRun {
-    let state = state(view, tasks);
+fn to_job_run(view: &View, iteration: Option<u64>, tasks: &[&Task]) -> JobRun {
+    let state = run_state(view, tasks);
     let lost =
         (state == TaskState::Failed && tasks.iter().any(|task| is_lost(view, task))).then_some("its node was lost");
     let held = tasks.iter().map(|task| task.waits_for.as_str()).find(|it| state == TaskState::Missed && !it.is_empty());
@@ -45,9 +45,10 @@ fn run(view: &View, iteration: Option<u64>, tasks: &[&Task]) -> JobRun {
 }
 
 /// The worst outcome of any slot counts; a successful retry cancels an earlier failure.
-fn state(view: &View, tasks: &[&Task]) -> TaskState {
-    let completed: BTreeSet<_> = tasks.iter().filter(|task| task.has_completed()).map(|task| task.place()).collect();
-    let open: Vec<&&Task> = tasks.iter().filter(|task| !completed.contains(&task.place())).collect();
+fn run_state(view: &View, tasks: &[&Task]) -> TaskState {
+    let completed: BTreeSet<_> =
+        tasks.iter().filter(|task| task.has_completed()).map(|task| task.task_slot()).collect();
+    let open: Vec<&&Task> = tasks.iter().filter(|task| !completed.contains(&task.task_slot())).collect();
     let any = |state: TaskState| open.iter().any(|task| task.state() == state);
     match () {
         () if open.is_empty() => TaskState::Complete,

@@ -34,7 +34,7 @@ impl ControlService {
         let kind = request.kind();
         let annotations = request.annotations.unwrap_or_default();
         names::check_blob_name(&annotations.name).map_err(|error| Error::bad_argument(error.to_string()))?;
-        spec::check_room("a secret or a config", &annotations)?;
+        spec::check_encoded_size("a secret or a config", &annotations)?;
         check_data(kind, &annotations.name, &request.data)?;
         if !["", TEMPLATE_DRIVER].contains(&request.template_driver.as_str()) {
             let driver = &request.template_driver;
@@ -51,7 +51,7 @@ impl ControlService {
             version: 1,
             ..Blob::default()
         };
-        let made = self.write_blob_called(blob.name(), |view| match refs::blob_called(view, kind, blob.name()) {
+        let made = self.write_blob_named(blob.name(), |view| match refs::blob_by_name(view, kind, blob.name()) {
             Some(_) => Err(Error::conflict(format!("{kind} {} already exists", blob.name()))),
             None => Ok((vec![create(blob.clone())], id.clone())),
         });
@@ -62,14 +62,14 @@ impl ControlService {
     pub(super) async fn list_blobs(&self, request: Request<ListBlobsRequest>) -> Result<ListBlobsResponse, Error> {
         let view = self.read().await?;
         let blobs = refs::blobs(&view, request.into_inner().kind());
-        Ok(ListBlobsResponse { blobs: blobs.map(|blob| shown(blob, false)).collect() })
+        Ok(ListBlobsResponse { blobs: blobs.map(|blob| to_redacted_proto(blob, false)).collect() })
     }
 
     pub(super) async fn get_blob(&self, request: Request<GetBlobRequest>) -> Result<GetBlobResponse, Error> {
         let request = request.into_inner();
         let view = self.read().await?;
         let blob = refs::blob(&view, request.kind(), &request.r#ref)?;
-        Ok(GetBlobResponse { blob: Some(shown(&blob, blob.kind == BlobKind::Config)) })
+        Ok(GetBlobResponse { blob: Some(to_redacted_proto(&blob, blob.kind == BlobKind::Config)) })
     }
 
     pub(super) async fn remove_blob(&self, request: Request<RemoveBlobRequest>) -> Result<RemoveBlobResponse, Error> {
@@ -85,7 +85,7 @@ impl ControlService {
 }
 
 /// The API form: without data, or with the data of the current version only.
-fn shown(blob: &Blob, with_data: bool) -> api::Blob {
+fn to_redacted_proto(blob: &Blob, with_data: bool) -> api::Blob {
     let mut blob = blob.clone();
     for version in blob.versions.iter_mut().filter(|version| !with_data || version.number != blob.version) {
         version.data = Bytes::new();

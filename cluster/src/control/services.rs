@@ -9,7 +9,7 @@ use skep_common::ErrorKind;
 use tonic::Request;
 
 use super::runs::runs;
-use super::updates::{aborted, no_way_back, promoted, respecified, rolled_back};
+use super::updates::{abort_update, promote_canary, rollback_error, start_rollback, with_new_spec};
 use super::{ControlService, Stream, logins, out_of_sequence, refs, spec};
 use crate::allocator;
 use crate::allocator::AddressCache;
@@ -21,7 +21,7 @@ use crate::api::{
 };
 use crate::chunking;
 use crate::error::Error;
-use crate::logs::Said;
+use crate::logs::LogOutput;
 use crate::model::calendar::Calendar;
 use crate::model::{
     LogOptions, Mode, Overlap, Phase, PortProtocol, RESTART_DELAY_MAX_DEFAULT_NS, Rebalance, Schedule, Service,
@@ -38,15 +38,15 @@ impl ControlService {
         request: Request<CreateServiceRequest>,
     ) -> Result<CreateServiceResponse, Error> {
         let asked = request.into_inner().spec.ok_or_else(|| Error::bad_argument("no specification given"))?;
-        let asked = spec::read_service(asked)?;
-        self.outwait_listeners(&asked.endpoint.ports, None).await;
+        let asked = spec::parse_service_spec(asked)?;
+        self.wait_for_free_ports(&asked.endpoint.ports, None).await;
         let id = self.surroundings.chance.id();
         let made = self.write_endpoint(|view| {
             let mut wanted = asked.clone();
             spec::check_service(view, &mut wanted, None)?;
-            check_free(view, &wanted)?;
+            check_name_unused(view, &wanted)?;
             let now_ns = self.surroundings.clock.now_ns();
-            let login = logins::settle(view, &mut wanted, || self.surroundings.chance.id(), now_ns)?;
+            let login = logins::store_credentials(view, &mut wanted, || self.surroundings.chance.id(), now_ns)?;
             // Stored explicitly, so that services created by an older release keep their behaviour.
             if self.store.level() >= BACK_OFF_SINCE {
                 let restart = wanted.task.restart.get_or_insert_default();
@@ -58,16 +58,18 @@ impl ControlService {
                 spec_version: view.version() + 1,
                 ..Service::default()
             };
-            begin_job(&mut service, None, false, now_ns);
+            start_or_schedule_job(&mut service, None, false, now_ns);
             let made = create(match &self.trial_addresses {
-                Some(cache) => reachable(view, service, &mut cache.lock().unwrap_or_else(PoisonError::into_inner)),
-                None => reachable(view, service, &mut AddressCache::default()),
+                Some(cache) => {
+                    with_allocated_endpoint(view, service, &mut cache.lock().unwrap_or_else(PoisonError::into_inner))
+                }
+                None => with_allocated_endpoint(view, service, &mut AddressCache::default()),
             }?);
             Ok((login.into_iter().chain([made]).collect(), id.clone()))
         });
         // Differs from `id` if the request is a retry.
         let id = made.await?;
-        Ok(CreateServiceResponse { service: self.stored(&id) })
+        Ok(CreateServiceResponse { service: self.stored_service(&id) })
     }
 
     pub(super) async fn list_services(&self, _: Request<ListServicesRequest>) -> Result<ListServicesResponse, Error> {
@@ -84,7 +86,7 @@ impl ControlService {
         let service = refs::service(&view, &request.into_inner().r#ref)?;
         Ok(GetServiceResponse {
             runs: runs(&view, &service),
-            kept_ports: kept_ports(&view, &service).collect(),
+            kept_ports: blocked_ingress_ports(&view, &service).collect(),
             service: Some(Service::clone(&service).into()),
         })
     }
@@ -95,10 +97,10 @@ impl ControlService {
     ) -> Result<UpdateServiceResponse, Error> {
         let request = request.into_inner();
         let wanted = request.spec.clone().ok_or_else(|| Error::bad_argument("no specification given"));
-        let wanted = wanted.and_then(spec::read_service);
+        let wanted = wanted.and_then(spec::parse_service_spec);
         let stored = refs::service(&self.store.view(), &request.r#ref);
         if let (Ok(wanted), Ok(stored)) = (&wanted, stored) {
-            self.outwait_listeners(&wanted.endpoint.ports, Some(&stored.id)).await;
+            self.wait_for_free_ports(&wanted.endpoint.ports, Some(&stored.id)).await;
         }
         let id = self
             .write_endpoint(|view| {
@@ -112,26 +114,27 @@ impl ControlService {
                 let now_ns = self.surroundings.clock.now_ns();
                 let mut login = None;
                 let updated = if request.promote {
-                    promoted(&stored)?
+                    promote_canary(&stored)?
                 } else if request.abort {
-                    aborted(view, &stored, now_ns)?
+                    abort_update(view, &stored, now_ns)?
                 } else if request.rollback {
-                    rolled_back(view, &stored, now_ns, "manually requested rollback")?
+                    start_rollback(view, &stored, now_ns, "manually requested rollback")?
                 } else {
                     let mut wanted = wanted.clone()?;
-                    login = logins::settle(view, &mut wanted, || self.surroundings.chance.id(), now_ns)?;
-                    let updated = updated(view, &stored, wanted, now_ns)?;
+                    login = logins::store_credentials(view, &mut wanted, || self.surroundings.chance.id(), now_ns)?;
+                    let updated = apply_spec_update(view, &stored, wanted, now_ns)?;
                     Service { autoscale: updated.autoscale.filter(|_| !request.scales), ..updated }
                 };
                 let is_reached_as_before = stored.endpoint.is_some()
                     && stored.spec.endpoint == updated.spec.endpoint
                     && stored.spec.task.networks == updated.spec.task.networks;
-                let refused =
-                    |error: Error| if request.abort || request.rollback { no_way_back(&stored, &error) } else { error };
+                let refused = |error: Error| {
+                    if request.abort || request.rollback { rollback_error(&stored, &error) } else { error }
+                };
                 let mut updated = if is_reached_as_before {
                     updated
                 } else {
-                    reachable(view, updated, &mut AddressCache::default()).map_err(refused)?
+                    with_allocated_endpoint(view, updated, &mut AddressCache::default()).map_err(refused)?
                 };
                 // What was forced once is not forced again by going back to it.
                 let is_forced = !request.rollback && stored.spec.task.force_update < updated.spec.task.force_update;
@@ -139,14 +142,14 @@ impl ControlService {
                     check_overlap(view, &updated)?;
                 }
                 if !request.only_logs_in || updated.spec != stored.spec {
-                    begin_job(&mut updated, Some(&stored), is_forced, now_ns);
+                    start_or_schedule_job(&mut updated, Some(&stored), is_forced, now_ns);
                 }
                 let id = updated.id.clone();
-                let unused: Vec<_> = logins::unused(view, &updated).collect();
+                let unused: Vec<_> = logins::remove_unused(view, &updated).collect();
                 Ok((login.into_iter().chain(unused).chain([update(updated)]).collect(), id))
             })
             .await?;
-        Ok(UpdateServiceResponse { service: self.stored(&id) })
+        Ok(UpdateServiceResponse { service: self.stored_service(&id) })
     }
 
     pub(super) async fn remove_service(
@@ -159,7 +162,7 @@ impl ControlService {
                 let mut service = Service::clone(&*refs::service(view, &request.r#ref)?);
                 let id = service.id.clone();
                 service.pending_delete = true;
-                let mut actions: Vec<_> = logins::unused(view, &service).collect();
+                let mut actions: Vec<_> = logins::remove_unused(view, &service).collect();
                 actions.push(update(service));
                 Ok((actions, id))
             })
@@ -217,7 +220,7 @@ impl ControlService {
             (true, false) => nodes.iter().flat_map(|id| view.tasks_of_node(id)).collect(),
             (false, _) => services.iter().flat_map(|id| view.tasks_of_service(id)).filter(is_there).collect(),
         };
-        Ok(chunking::page(tasks.into_iter(), request.after_id.as_deref()))
+        Ok(chunking::page_of_tasks(tasks.into_iter(), request.after_id.as_deref()))
     }
 
     pub(super) async fn get_task(&self, request: Request<GetTaskRequest>) -> Result<GetTaskResponse, Error> {
@@ -240,30 +243,30 @@ impl ControlService {
         let options = LogOptions::from(&request);
         let last = request.last_ns.into_iter().map(|(task, time)| (task.as_str().into(), time)).collect();
         let written = |said| match said {
-            Said::Lines(lines) => {
+            LogOutput::Lines(lines) => {
                 let messages = lines.into_iter().map(Into::into).collect();
                 ServiceLogsResponse { messages, ..ServiceLogsResponse::default() }
             }
-            Said::Notice(notice) => ServiceLogsResponse { notice, ..ServiceLogsResponse::default() },
+            LogOutput::Notice(notice) => ServiceLogsResponse { notice, ..ServiceLogsResponse::default() },
         };
         Ok(self.logs.service_logs(&target, options, last)?.map_ok(written).boxed())
     }
 
-    fn stored(&self, id: &str) -> Option<api::Service> {
+    fn stored_service(&self, id: &str) -> Option<api::Service> {
         self.store.view().services().get(id).map(|service| Service::clone(service).into())
     }
 }
 
 /// The service with its addresses and ports: they come with the change that asks for them, or it is refused.
-fn reachable(view: &View, service: Service, cache: &mut AddressCache) -> Result<Service, Error> {
+fn with_allocated_endpoint(view: &View, service: Service, cache: &mut AddressCache) -> Result<Service, Error> {
     let endpoint = allocator::endpoint(view, &service, cache).map_err(Error::conflict)?;
     // A network that is just being made has no addresses yet: the allocator gives them once it has.
     Ok(Service { endpoint: endpoint.or(service.endpoint), allocation_error: String::new(), ..service })
 }
 
-fn check_free(view: &View, wanted: &ServiceSpec) -> Result<(), Error> {
+fn check_name_unused(view: &View, wanted: &ServiceSpec) -> Result<(), Error> {
     let name = &wanted.annotations.name;
-    if view.services_called(name).any(|service| !service.pending_delete) {
+    if view.services_named(name).any(|service| !service.pending_delete) {
         return Err(Error::conflict(format!(
             "name conflicts with an existing object: service {name} already exists: take another name, or update that one"
         )));
@@ -274,7 +277,7 @@ fn check_free(view: &View, wanted: &ServiceSpec) -> Result<(), Error> {
 /// A run that is forced would end the one that is under way.
 fn check_overlap(view: &View, service: &Service) -> Result<(), Error> {
     let is_forbidden = service.spec.schedule.as_ref().is_some_and(|schedule| schedule.overlap == Overlap::Forbid);
-    if is_forbidden && view.has_run_under_way(service) {
+    if is_forbidden && view.has_job_run_in_progress(service) {
         return Err(Error::conflict(format!(
             "service {}: its last run is not over, and it has --overlap forbid: wait for it, or add --overlap replace",
             service.name()
@@ -284,7 +287,7 @@ fn check_overlap(view: &View, service: &Service) -> Result<(), Error> {
 }
 
 /// A job begins when it is made and at every change of it; one with a schedule when it is due, or forced to.
-fn begin_job(service: &mut Service, previous: Option<&Service>, is_forced: bool, now_ns: i64) {
+fn start_or_schedule_job(service: &mut Service, previous: Option<&Service>, is_forced: bool, now_ns: i64) {
     if !service.spec.mode.is_job() {
         return;
     }
@@ -294,7 +297,7 @@ fn begin_job(service: &mut Service, previous: Option<&Service>, is_forced: bool,
     let times = |schedule: &Schedule| (schedule.cron.clone(), schedule.time_zone.clone());
     let before = previous.and_then(|previous| previous.spec.schedule.as_ref());
     if before.map(times) != Some(times(&schedule)) {
-        let next = Calendar::new(&schedule).ok().and_then(|calendar| calendar.after(now_ns));
+        let next = Calendar::new(&schedule).ok().and_then(|calendar| calendar.next_after(now_ns));
         service.job_status.get_or_insert_default().next_execution_ns = next.unwrap_or(i64::MAX);
     }
     if is_forced {
@@ -306,12 +309,12 @@ fn begin_job(service: &mut Service, previous: Option<&Service>, is_forced: bool,
 fn latest_task_in_slot(view: &View, reference: &str) -> Option<String> {
     let (name, slot) = reference.rsplit_once('.')?;
     let service = refs::service(view, name).ok()?;
-    let tasks = view.tasks_of_service(&service.id).filter(|task| super::tunnels::is_in(view, task, slot));
+    let tasks = view.tasks_of_service(&service.id).filter(|task| super::tunnels::is_in_slot_or_node(view, task, slot));
     let latest = tasks.max_by_key(|task| (task.state() >= crate::api::TaskState::Running, task.meta.created_at_ns))?;
     Some(latest.id.to_string())
 }
 
-fn updated(view: &View, stored: &Service, mut wanted: ServiceSpec, now_ns: i64) -> Result<Service, Error> {
+fn apply_spec_update(view: &View, stored: &Service, mut wanted: ServiceSpec, now_ns: i64) -> Result<Service, Error> {
     spec::check_service(view, &mut wanted, Some(&stored.id))?;
     let previous = &stored.spec;
     let kind = |spec: &ServiceSpec| (discriminant(&spec.mode), spec.schedule.is_some());
@@ -328,14 +331,14 @@ fn updated(view: &View, stored: &Service, mut wanted: ServiceSpec, now_ns: i64) 
             stored.name()
         )));
     }
-    view.close_way_out(previous, &mut wanted);
-    Ok(respecified(view, stored, wanted, now_ns))
+    view.force_update_to_drop_egress(previous, &mut wanted);
+    Ok(with_new_spec(view, stored, wanted, now_ns))
 }
 
 /// How many of a service's tasks run, and how many should.
 pub(crate) fn counts(view: &View, service: &Service) -> ServiceCounts {
     let tasks = || view.tasks_of_service(&service.id).filter(|task| task.job_iteration == service.job_iteration());
-    let completed = tasks().filter(|task| task.has_completed()).map(|task| task.place()).collect::<BTreeSet<_>>();
+    let completed = tasks().filter(|task| task.has_completed()).map(|task| task.task_slot()).collect::<BTreeSet<_>>();
     let running = tasks().filter(|task| task.is_up()).count() as u64;
     let desired = match service.spec.mode {
         Mode::Replicated(replicas) => service.scaled(replicas),
@@ -350,7 +353,7 @@ pub(crate) fn counts(view: &View, service: &Service) -> ServiceCounts {
 }
 
 /// The service's routing mesh ports that a node does not forward because a local process listens on them.
-fn kept_ports(view: &View, service: &Service) -> impl Iterator<Item = KeptPort> {
+fn blocked_ingress_ports(view: &View, service: &Service) -> impl Iterator<Item = KeptPort> {
     let meshed = service.allocated_ports().iter().filter(|port| port.is_ingress());
     let meshed: BTreeSet<(PortProtocol, u32)> = meshed.map(|port| (port.protocol, port.published_port)).collect();
     view.nodes().values().flat_map(move |node| {

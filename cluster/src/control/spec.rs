@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use prost::Message;
 use skep_common::{limits, mount_point, names};
 
-use super::refs::{network, referred};
+use super::refs::{network, resolve_blob_reference};
 use super::{container, dependencies, ports};
 use crate::api;
 use crate::error::Error;
@@ -46,7 +46,7 @@ pub(super) fn check_name(annotations: &Annotations) -> Result<(), Error> {
 ///
 /// # Errors
 /// If a part is missing or unknown, or all of it is too much.
-pub(super) fn read_service(asked: api::ServiceSpec) -> Result<ServiceSpec, Error> {
+pub(super) fn parse_service_spec(asked: api::ServiceSpec) -> Result<ServiceSpec, Error> {
     check_name(asked.annotations.as_ref().unwrap_or(&Annotations::default()))?;
     if asked.task.as_ref().is_none_or(|task| task.container.is_none()) {
         return Err(invalid("TaskSpec: missing runtime"));
@@ -83,7 +83,7 @@ fn check_size(bytes: u64, spec: &ServiceSpec) -> Result<(), Error> {
 ///
 /// # Errors
 /// If it is too large.
-pub(super) fn check_room(what: &str, asked: &impl Message) -> Result<(), Error> {
+pub(super) fn check_encoded_size(what: &str, asked: &impl Message) -> Result<(), Error> {
     let bytes = asked.encoded_len() as u64;
     if bytes <= SPEC_BYTES_MAX {
         return Ok(());
@@ -111,7 +111,7 @@ pub(super) fn check_service(view: &View, spec: &mut ServiceSpec, own: Option<&st
     check_job(spec)?;
     check_single(spec)?;
     check_volume_affinity(spec)?;
-    dependencies::settle(view, spec, own)?;
+    dependencies::resolve_dependencies(view, spec, own)?;
     check_autoscale(spec)?;
     check_update(spec.update.as_ref())?;
     check_update(spec.rollback.as_ref())?;
@@ -201,7 +201,7 @@ fn check_task(view: &View, task: &mut TaskSpec) -> Result<(), Error> {
         return Err(invalid(format!("ContainerSpec: duplicate mount point: {target}")));
     }
     container::check(container)?;
-    settle_blobs(view, &mut task.container)?;
+    resolve_blob_references(view, &mut task.container)?;
     check_resources(&task.resources)?;
     if let Some(restart) = &task.restart {
         if restart.delay_ns.is_some_and(|delay| delay < 0) {
@@ -258,25 +258,25 @@ fn check_placement(placement: &Placement) -> Result<(), Error> {
 }
 
 /// Finds the secrets and configs of a container, and the versions that it is to have.
-fn settle_blobs(view: &View, container: &mut ContainerSpec) -> Result<(), Error> {
+fn resolve_blob_references(view: &View, container: &mut ContainerSpec) -> Result<(), Error> {
     check_blob_references(container).map_err(|error| invalid(error.to_string()))?;
     let secrets = container.secrets.iter_mut().map(|reference| (BlobKind::Secret, reference));
     for (kind, reference) in secrets.chain(container.configs.iter_mut().map(|reference| (BlobKind::Config, reference)))
     {
-        let blob = referred(view, kind, reference)?;
+        let blob = resolve_blob_reference(view, kind, reference)?;
         reference.version = match reference.version {
             _ if reference.is_live() => 0,
             0 => blob.version,
             version => version,
         };
-        if blob.assigned(reference.version).is_none() {
+        if blob.to_assigned(reference.version).is_none() {
             let (name, version) = (blob.name(), reference.version);
             return Err(Error::conflict(format!("version {version} of {kind} {name} is no longer kept")));
         }
         reference.blob_id = blob.id.to_string();
         blob.name().clone_into(&mut reference.name);
     }
-    view.settle_in_place(container);
+    view.restrict_in_place_updates(container);
     Ok(())
 }
 
@@ -534,8 +534,8 @@ mod tests {
     #[test]
     fn a_spec_with_gaps_is_refused() {
         let whole = || api::ServiceSpec::from(spec("web", Vec::new()));
-        assert!(read_service(whole()).is_ok());
-        let refused = |spec: api::ServiceSpec| read_service(spec).unwrap_err().message().to_owned();
+        assert!(parse_service_spec(whole()).is_ok());
+        let refused = |spec: api::ServiceSpec| parse_service_spec(spec).unwrap_err().message().to_owned();
         assert_eq!(refused(api::ServiceSpec { annotations: None, ..whole() }), "meta: name must be provided");
         assert_eq!(refused(api::ServiceSpec { task: None, ..whole() }), "TaskSpec: missing runtime");
         let empty = Some(api::TaskSpec::default());

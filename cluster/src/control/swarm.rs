@@ -8,7 +8,7 @@ use crate::api::{
     GetClusterRequest, GetClusterResponse, GetUnlockKeyRequest, GetUnlockKeyResponse, UpdateClusterRequest,
     UpdateClusterResponse,
 };
-use crate::ca::{self, CaError, Certified, JoinToken, NODE_VALIDITY_MIN, UnlockKey, new_secret};
+use crate::ca::{self, CaError, ExternalSignatures, JoinToken, NODE_VALIDITY_MIN, UnlockKey, new_secret};
 use crate::error::{Error, chain};
 use crate::model::{Cluster, ClusterSpec, RootCa, check_heartbeat};
 use crate::store::update;
@@ -31,22 +31,22 @@ impl ControlService {
     ) -> Result<UpdateClusterResponse, Error> {
         let request = request.into_inner();
         if let Some(spec) = &request.spec {
-            spec::check_room("the swarm", spec)?;
+            spec::check_encoded_size("the swarm", spec)?;
             let minimum = nanoseconds(NODE_VALIDITY_MIN);
             if spec.node_cert_expiry_ns != 0 && spec.node_cert_expiry_ns < minimum {
                 return Err(Error::bad_argument("minimum certificate expiry time must be: 1h0m0s"));
             }
             check_heartbeat(spec.dispatcher_heartbeat_ns).map_err(Error::bad_argument)?;
-            spec.external_cas.iter().try_for_each(ca::check_authority).map_err(Error::bad_argument)?;
+            spec.external_cas.iter().try_for_each(ca::validate_external_ca).map_err(Error::bad_argument)?;
         }
         let secrets = (request.rotate_worker_token.then(new_secret), request.rotate_manager_token.then(new_secret));
         let unlock_key = UnlockKey::generate();
         let now = self.surroundings.clock.now();
-        let next_root = request.rotate_root.as_ref().map(|asked| ca::asked_authority(asked, now));
-        let next_root = next_root.transpose().map_err(refused)?;
+        let next_root = request.rotate_root.as_ref().map(|asked| ca::requested_root_ca(asked, now));
+        let next_root = next_root.transpose().map_err(ca_error_to_api)?;
         let certified = match &next_root {
-            Some(next) => self.certified(request.spec.as_ref(), next).await?,
-            None => Certified::default(),
+            Some(next) => self.external_signatures(request.spec.as_ref(), next).await?,
+            None => ExternalSignatures::default(),
         };
         self.write(|view| {
             let mut cluster = Cluster::clone(view.cluster().ok_or_else(|| Error::not_found("cluster not found"))?);
@@ -60,14 +60,14 @@ impl ControlService {
             if let Some(spec) = &request.spec {
                 cluster.spec = spec.clone();
             }
-            lock(&mut cluster, request.rotate_unlock_key, &unlock_key)?;
+            update_unlock_key(&mut cluster, request.rotate_unlock_key, &unlock_key)?;
             let root = cluster.root_ca.get_or_insert_default();
             if let Some(next) = &next_root {
-                *root = ca::succeeded(root.clone(), next.clone(), &certified, now).map_err(refused)?;
+                *root = ca::start_rotation(root.clone(), next.clone(), &certified, now).map_err(ca_error_to_api)?;
             }
-            ca::name_roots(&mut cluster.spec, root);
-            if root.has_no_key() && ca::authorities(&cluster.spec, root.signer()).is_empty() {
-                return Err(refused(CaError::NoSigner));
+            ca::fill_in_ca_certs(&mut cluster.spec, root);
+            if root.has_no_key() && ca::external_ca_urls(&cluster.spec, root.signer()).is_empty() {
+                return Err(ca_error_to_api(CaError::NoSigner));
             }
             let digest = root.cert_digest.clone();
             let token = |secret: &String| JoinToken { digest: digest.clone(), secret: secret.clone() }.to_string();
@@ -86,23 +86,27 @@ impl ControlService {
     }
 
     /// What authorities outside of the swarm have to sign before the root can be replaced.
-    async fn certified(&self, spec: Option<&ClusterSpec>, next: &RootCa) -> Result<Certified, Error> {
+    async fn external_signatures(
+        &self,
+        spec: Option<&ClusterSpec>,
+        next: &RootCa,
+    ) -> Result<ExternalSignatures, Error> {
         let view = self.read().await?;
         let mut cluster = Cluster::clone(view.cluster().ok_or_else(|| Error::not_found("cluster not found"))?);
         cluster.spec = spec.cloned().unwrap_or(cluster.spec);
         if let Some(present) = &cluster.root_ca {
-            ca::name_roots(&mut cluster.spec, present);
+            ca::fill_in_ca_certs(&mut cluster.spec, present);
         }
-        ca::certified(&cluster, next, self.outside.as_ref()).await.map_err(refused)
+        ca::request_external_signatures(&cluster, next, self.outside.as_ref()).await.map_err(ca_error_to_api)
     }
 }
 
-fn refused(error: CaError) -> Error {
+fn ca_error_to_api(error: CaError) -> Error {
     Error::new(error.kind(), chain(&error))
 }
 
 /// Gives the swarm an unlock key or takes it away, as its settings say.
-fn lock(cluster: &mut Cluster, rotate: bool, new: &UnlockKey) -> Result<(), Error> {
+fn update_unlock_key(cluster: &mut Cluster, rotate: bool, new: &UnlockKey) -> Result<(), Error> {
     if rotate && !cluster.spec.autolock {
         return Err(Error::conflict(
             "cannot rotate because autolock is not turned on: \"skep swarm update --autolock\" does it",

@@ -79,8 +79,8 @@ pub(super) async fn control() -> (ControlService, Arc<MemoryStore>) {
     ];
     store.propose(objects.into_iter().map(create).collect()).await.unwrap();
     let stop = CancellationToken::new();
-    let logs = LogBroker::new(store.clone(), Surroundings::system(), stop.clone());
-    (ControlService::new(store.clone(), None, logs, Timing::scaled(0.01), Surroundings::system(), stop), store)
+    let logs = LogBroker::new(store.clone(), AgentEnv::system(), stop.clone());
+    (ControlService::new(store.clone(), None, logs, Timing::scaled(0.01), AgentEnv::system(), stop), store)
 }
 
 #[tokio::test]
@@ -397,7 +397,7 @@ async fn change_secret(control: &ControlService, data: u8, on_change: &str) {
 }
 
 fn service_called(store: &MemoryStore, name: &str) -> Arc<crate::model::Service> {
-    store.view().services_called(name).next().unwrap().clone()
+    store.view().services_named(name).next().unwrap().clone()
 }
 
 #[tokio::test]
@@ -591,7 +591,11 @@ async fn the_way_out_of_internal_networks_goes_with_the_last_port() {
         let (version, spec) = (before.meta.version, Some(wanted.into()));
         let request = UpdateServiceRequest { r#ref: name.into(), version, spec, ..UpdateServiceRequest::default() };
         control.update_service(Request::new(request)).await.unwrap();
-        assert_eq!(model::replaces(&before.spec, &service_called(&store, name).spec), is_replaced, "{name}");
+        assert_eq!(
+            model::requires_replacement(&before.spec, &service_called(&store, name).spec),
+            is_replaced,
+            "{name}"
+        );
     }
 }
 
@@ -738,7 +742,7 @@ fn refusals_of_the_store_are_of_the_right_kind() {
         (ProposeError::NotLeader { leader: None }, NoQuorum, "The swarm does not have a leader."),
         (ProposeError::Stopped("disk".into()), NoQuorum, "The swarm does not have a leader."),
     ] {
-        let refused = refusal(&error);
+        let refused = propose_error_to_api(&error);
         assert_eq!(refused.kind(), expected, "{error}");
         assert!(refused.message().starts_with(words), "{refused}");
     }

@@ -20,7 +20,7 @@ impl ControlService {
     ) -> Result<CreateJoinTokenResponse, Error> {
         let request = request.into_inner();
         let life = request.expires_ns.map(|life| {
-            duration::given(life)
+            duration::positive_duration(life)
                 .ok_or_else(|| Error::bad_argument("invalid lifetime of a join token: it must be positive"))
         });
         let life = life.transpose()?;

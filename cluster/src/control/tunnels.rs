@@ -32,14 +32,14 @@ impl ControlService {
             }
             return self.logs.open_tunnel(&node.id, TaskId::default(), target.into_end(), parts.boxed()).await;
         }
-        let task = running(&*self.read().await?, &target.r#ref)?;
+        let task = resolve_running_task(&*self.read().await?, &target.r#ref)?;
         self.logs.open_tunnel(&task.node_id, task.id.clone(), target.into_end(), parts.boxed()).await
     }
 }
 
 /// The task that is meant by SERVICE, SERVICE.SLOT, SERVICE.NODE (of a global one), or as a task is named. Of several that
 /// run, the one in the lowest slot.
-fn running(view: &View, reference: &str) -> Result<Arc<Task>, Error> {
+fn resolve_running_task(view: &View, reference: &str) -> Result<Arc<Task>, Error> {
     let unfound = |error: &Error| error.kind() == ErrorKind::NotFound;
     let candidates = match refs::service(view, reference) {
         Ok(service) => tasks_of(view, &service, |_| true),
@@ -47,7 +47,7 @@ fn running(view: &View, reference: &str) -> Result<Arc<Task>, Error> {
         Err(_) => {
             let place = reference.rsplit_once('.');
             match place.map(|(name, place)| (refs::service(view, name), place)) {
-                Some((Ok(service), place)) => tasks_of(view, &service, |task| is_in(view, task, place)),
+                Some((Ok(service), place)) => tasks_of(view, &service, |task| is_in_slot_or_node(view, task, place)),
                 _ => vec![refs::task(view, reference).map_err(|error| match unfound(&error) {
                     true => Error::not_found(format!("no such task or service: {reference}")),
                     false => error,
@@ -76,7 +76,7 @@ fn tasks_of(view: &View, service: &Service, wanted: impl Fn(&Task) -> bool) -> V
     view.tasks_of_service(&service.id).filter(|task| wanted(task)).cloned().collect()
 }
 
-pub(super) fn is_in(view: &View, task: &Task, place: &str) -> bool {
+pub(super) fn is_in_slot_or_node(view: &View, task: &Task, place: &str) -> bool {
     match task.slot {
         0 => task.node_id == *place || view.nodes().get(&task.node_id).is_some_and(|node| node.hostname() == place),
         slot => place.parse() == Ok(slot),
@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn a_task_is_found_by_its_service_its_place_and_its_name() {
         let view = view();
-        let found = |reference: &str| running(&view, reference).map(|task| task.id.to_string());
+        let found = |reference: &str| resolve_running_task(&view, reference).map(|task| task.id.to_string());
         for (reference, id) in [
             ("web", "t3"),
             ("web.3", "t4"),

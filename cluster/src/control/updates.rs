@@ -8,25 +8,25 @@ use super::spec;
 use crate::error::Error;
 use crate::model::{
     AutoscaleStatus, BlobReference, Phase, PortConfig, Service, ServiceSpec, Task, UPDATE_IN_PROGRESS, UpdateState,
-    UpdateStatus, replaces,
+    UpdateStatus, requires_replacement,
 };
 use crate::store::View;
 
 /// The service with another specification, which was checked; `now_ns` is in nanoseconds since the epoch.
-pub(super) fn respecified(view: &View, stored: &Service, wanted: ServiceSpec, now_ns: i64) -> Service {
+pub(super) fn with_new_spec(view: &View, stored: &Service, wanted: ServiceSpec, now_ns: i64) -> Service {
     let has_failed = view.has_failed_update(stored, now_ns);
     let mut service = Service { spec: wanted, spec_version: view.version() + 1, ..stored.clone() };
     let (present, wanted) = (&stored.spec, &service.spec);
-    let redeploys = redeploys(view, stored, &service);
+    let redeploys = starts_new_update(view, stored, &service);
     let is_unproved = has_failed || has_unpromoted_canary(stored);
     match &stored.previous_spec {
         // A rollback undoes the unfinished update, not other changes made meanwhile.
         Some(before) if is_unproved || stored.phase() != Phase::Idle && !redeploys => {
             let mut back = before.clone();
-            carry(&mut back.mode, &present.mode, &wanted.mode);
+            copy_if_changed(&mut back.mode, &present.mode, &wanted.mode);
             if !redeploys {
-                keep_on_the_way_back(&mut back, present, wanted);
-                let settled = with_settings(back.clone(), present, wanted);
+                carry_into_rollback_spec(&mut back, present, wanted);
+                let settled = with_changed_settings(back.clone(), present, wanted);
                 // They may need something of the update's, a limit or a volume.
                 if settled != back && spec::check_service(view, &mut settled.clone(), Some(&stored.id)).is_ok() {
                     back = settled;
@@ -54,32 +54,33 @@ pub(super) fn respecified(view: &View, stored: &Service, wanted: ServiceSpec, no
         service.autoscale = stored.autoscale.map(same);
     }
     // Clients would take the end of the last update for the end of a new one.
-    let update_status = if redeploys { None } else { going_on(view, stored, &service, has_failed, now_ns) };
+    let update_status =
+        if redeploys { None } else { continued_update_status(view, stored, &service, has_failed, now_ns) };
     Service { update_status, ..service }
 }
 
 /// Whether a change starts a new update. During an unfinished one, a placement change does so only if a task must be
 /// replaced for it.
-fn redeploys(view: &View, stored: &Service, changed: &Service) -> bool {
+fn starts_new_update(view: &View, stored: &Service, changed: &Service) -> bool {
     if stored.phase() == Phase::Idle {
-        return replaces(&stored.spec, &changed.spec);
+        return requires_replacement(&stored.spec, &changed.spec);
     }
     let mut placed_alike = changed.spec.clone();
     placed_alike.task.placement.clone_from(&stored.spec.task.placement);
     let has_to_go = |task: &Task| task.is_wanted() && !view.is_dirty(stored, task) && view.is_dirty(changed, task);
-    replaces(&stored.spec, &placed_alike)
+    requires_replacement(&stored.spec, &placed_alike)
         || placed_alike != changed.spec && view.tasks_of_service(&stored.id).any(|task| has_to_go(task))
 }
 
 /// Copies a setting that changes now into the rollback spec.
-fn carry<T: PartialEq + Clone>(back: &mut T, present: &T, wanted: &T) {
+fn copy_if_changed<T: PartialEq + Clone>(back: &mut T, present: &T, wanted: &T) {
     if present != wanted {
         back.clone_from(wanted);
     }
 }
 
 /// The same, port by port. A port whose target only the update's tasks listen on belongs to the update.
-fn carry_ports(back: &mut Vec<PortConfig>, present: &[PortConfig], wanted: &[PortConfig]) {
+fn copy_changed_ports(back: &mut Vec<PortConfig>, present: &[PortConfig], wanted: &[PortConfig]) {
     let leads_as = |ports: &[PortConfig], new: &PortConfig| {
         ports.iter().any(|port| (port.protocol, port.target_port) == (new.protocol, new.target_port))
     };
@@ -97,15 +98,15 @@ fn carry_ports(back: &mut Vec<PortConfig>, present: &[PortConfig], wanted: &[Por
 
 /// The rollback spec with the service-level settings that were changed during an update. The update's own changes are
 /// still undone.
-fn with_settings(mut back: ServiceSpec, present: &ServiceSpec, wanted: &ServiceSpec) -> ServiceSpec {
-    carry(&mut back.update, &present.update, &wanted.update);
-    carry(&mut back.rollback, &present.rollback, &wanted.rollback);
-    carry(&mut back.autoscale, &present.autoscale, &wanted.autoscale);
-    carry(&mut back.rebalance, &present.rebalance, &wanted.rebalance);
-    carry(&mut back.rebalance_parallelism, &present.rebalance_parallelism, &wanted.rebalance_parallelism);
-    carry(&mut back.after, &present.after, &wanted.after);
-    carry(&mut back.volume_affinity, &present.volume_affinity, &wanted.volume_affinity);
-    carry_ports(&mut back.endpoint.ports, &present.endpoint.ports, &wanted.endpoint.ports);
+fn with_changed_settings(mut back: ServiceSpec, present: &ServiceSpec, wanted: &ServiceSpec) -> ServiceSpec {
+    copy_if_changed(&mut back.update, &present.update, &wanted.update);
+    copy_if_changed(&mut back.rollback, &present.rollback, &wanted.rollback);
+    copy_if_changed(&mut back.autoscale, &present.autoscale, &wanted.autoscale);
+    copy_if_changed(&mut back.rebalance, &present.rebalance, &wanted.rebalance);
+    copy_if_changed(&mut back.rebalance_parallelism, &present.rebalance_parallelism, &wanted.rebalance_parallelism);
+    copy_if_changed(&mut back.after, &present.after, &wanted.after);
+    copy_if_changed(&mut back.volume_affinity, &present.volume_affinity, &wanted.volume_affinity);
+    copy_changed_ports(&mut back.endpoint.ports, &present.endpoint.ports, &wanted.endpoint.ports);
     let (had, has) = (&present.annotations.labels, &wanted.annotations.labels);
     let labels = &mut back.annotations.labels;
     labels.retain(|key, _| has.contains_key(key) || !had.contains_key(key));
@@ -118,12 +119,12 @@ fn has_unpromoted_canary(service: &Service) -> bool {
     let is_open = |status: &UpdateStatus| {
         matches!(status.state, UpdateState::Updating | UpdateState::Canary | UpdateState::Paused) && !status.promoted
     };
-    canary(&service.spec) > 0 && service.update_status.as_ref().is_some_and(is_open)
+    canary_count(&service.spec) > 0 && service.update_status.as_ref().is_some_and(is_open)
 }
 
 /// Ports and secret or config versions that change during an update survive its rollback: clients and passwords have
 /// moved on. Resource limits do not, as only the update's own tasks get them.
-fn keep_on_the_way_back(back: &mut ServiceSpec, present: &ServiceSpec, wanted: &ServiceSpec) {
+fn carry_into_rollback_spec(back: &mut ServiceSpec, present: &ServiceSpec, wanted: &ServiceSpec) {
     if back.endpoint == present.endpoint && back.task.networks == present.task.networks {
         back.endpoint.clone_from(&wanted.endpoint);
     }
@@ -140,7 +141,13 @@ fn keep_on_the_way_back(back: &mut ServiceSpec, present: &ServiceSpec, wanted: &
 }
 
 /// How the update of what is `stored` stands after a change that replaces no task.
-fn going_on(view: &View, stored: &Service, changed: &Service, has_failed: bool, now_ns: i64) -> Option<UpdateStatus> {
+fn continued_update_status(
+    view: &View,
+    stored: &Service,
+    changed: &Service,
+    has_failed: bool,
+    now_ns: i64,
+) -> Option<UpdateStatus> {
     let (status, present, wanted) = (stored.update_status.clone()?, &stored.spec, &changed.spec);
     let (state, message) = (UpdateState::Updating, UPDATE_IN_PROGRESS.to_owned());
     // A user who scales up after a failed update needs tasks that work.
@@ -150,7 +157,9 @@ fn going_on(view: &View, stored: &Service, changed: &Service, has_failed: bool, 
         || view.tasks_of_service(&stored.id).any(|task| task.is_wanted() && view.is_dirty(changed, task));
     match status.state {
         // The canaries that there are count.
-        UpdateState::Canary if canary(present) != canary(wanted) => Some(UpdateStatus { state, message, ..status }),
+        UpdateState::Canary if canary_count(present) != canary_count(wanted) => {
+            Some(UpdateStatus { state, message, ..status })
+        }
         UpdateState::Canary | UpdateState::Updating | UpdateState::RollbackStarted => Some(status),
         UpdateState::Paused if has_failed => {
             if only_scales || present.task == wanted.task && !has_old_tasks() {
@@ -164,12 +173,12 @@ fn going_on(view: &View, stored: &Service, changed: &Service, has_failed: bool, 
     }
 }
 
-fn canary(spec: &ServiceSpec) -> u64 {
+fn canary_count(spec: &ServiceSpec) -> u64 {
     spec.update.map_or(0, |config| config.canary)
 }
 
 /// The service with its update going on after the canary.
-pub(super) fn promoted(stored: &Service) -> Result<Service, Error> {
+pub(super) fn promote_canary(stored: &Service) -> Result<Service, Error> {
     let status = stored.update_status.clone().filter(|_| stored.canary().is_some()).ok_or_else(|| {
         let name = stored.name();
         let remedy = match stored.update_state() {
@@ -184,10 +193,10 @@ pub(super) fn promoted(stored: &Service) -> Result<Service, Error> {
 }
 
 /// The service with an update taken back that is not through.
-pub(super) fn aborted(view: &View, stored: &Service, now_ns: i64) -> Result<Service, Error> {
+pub(super) fn abort_update(view: &View, stored: &Service, now_ns: i64) -> Result<Service, Error> {
     match stored.update_state() {
         UpdateState::Updating | UpdateState::Paused | UpdateState::Canary => {
-            rolled_back(view, stored, now_ns, "update aborted")
+            start_rollback(view, stored, now_ns, "update aborted")
         }
         _ => {
             let name = stored.name();
@@ -199,15 +208,15 @@ pub(super) fn aborted(view: &View, stored: &Service, now_ns: i64) -> Result<Serv
 }
 
 /// The service with a rollback to its previous spec started.
-pub(super) fn rolled_back(view: &View, stored: &Service, now_ns: i64, message: &str) -> Result<Service, Error> {
+pub(super) fn start_rollback(view: &View, stored: &Service, now_ns: i64, message: &str) -> Result<Service, Error> {
     let Some(mut previous) = stored.previous_spec.clone() else {
         return Err(Error::conflict(format!(
             "service {} does not have a previous spec: it was never updated, or its update was taken back",
             stored.name()
         )));
     };
-    spec::check_service(view, &mut previous, Some(&stored.id)).map_err(|error| no_way_back(stored, &error))?;
-    view.close_way_out(&stored.spec, &mut previous);
+    spec::check_service(view, &mut previous, Some(&stored.id)).map_err(|error| rollback_error(stored, &error))?;
+    view.force_update_to_drop_egress(&stored.spec, &mut previous);
     let mut service = stored.clone();
     // Going back once more would give it to all tasks, without a canary.
     (service.previous_spec, service.previous_spec_version) = match has_unpromoted_canary(stored) {
@@ -230,7 +239,7 @@ pub(super) fn rolled_back(view: &View, stored: &Service, now_ns: i64, message: &
 }
 
 /// The error for an invalid previous spec. It adds context, since the cause is not in the user's request.
-pub(super) fn no_way_back(service: &Service, error: &Error) -> Error {
+pub(super) fn rollback_error(service: &Service, error: &Error) -> Error {
     let name = service.name();
     let words = format!(
         "service {name} cannot go back to its previous spec: {error}. `skep service update` can take back the rest: see \
@@ -268,10 +277,10 @@ mod tests {
                 update_status: Some(UpdateStatus { state, ..UpdateStatus::default() }),
                 ..Service::default()
             };
-            let same = respecified(&View::default(), &stored, spec("new"), 0);
+            let same = with_new_spec(&View::default(), &stored, spec("new"), 0);
             assert_eq!(same.update_status.is_some(), kept, "{state:?}");
             assert_eq!(same.previous_spec, Some(spec("old")));
-            let other = respecified(&View::default(), &stored, spec("newer"), 0);
+            let other = with_new_spec(&View::default(), &stored, spec("newer"), 0);
             let back = if state == UpdateState::Paused { "old" } else { "new" };
             assert_eq!((other.update_status, other.previous_spec), (None, Some(spec(back))));
         }
@@ -287,7 +296,7 @@ mod tests {
             update_status: Some(UpdateStatus { state: UpdateState::RollbackStarted, ..UpdateStatus::default() }),
             ..Service::default()
         };
-        assert_eq!(respecified(&View::default(), &stored, careful("mended"), 0).previous_spec, Some(careful("good")));
+        assert_eq!(with_new_spec(&View::default(), &stored, careful("mended"), 0).previous_spec, Some(careful("good")));
     }
 
     #[test]
@@ -298,6 +307,6 @@ mod tests {
         };
         let autoscale = Some(AutoscaleStatus { replicas: 3, ..AutoscaleStatus::default() });
         let stored = Service { spec: up_to(3), autoscale, ..Service::default() };
-        assert_eq!([4, 2].map(|most| respecified(&View::default(), &stored, up_to(most), 0).scaled(1)), [3, 2]);
+        assert_eq!([4, 2].map(|most| with_new_spec(&View::default(), &stored, up_to(most), 0).scaled(1)), [3, 2]);
     }
 }

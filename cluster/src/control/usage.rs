@@ -12,8 +12,8 @@ use crate::api::{UsageScope, UsageSum, WatchUsageRequest, WatchUsageResponse};
 use crate::error::Error;
 use crate::model::{Node, Task, TaskState};
 use crate::store::{ProposeError, View};
-use crate::timing::usage_pauses;
-use crate::usage::Told;
+use crate::timing::usage_sample_intervals;
+use crate::usage::UsageByNode;
 
 /// Responses buffered; a slower client reads stale samples.
 const QUEUE: usize = 1;
@@ -21,17 +21,21 @@ const QUEUE: usize = 1;
 impl ControlService {
     pub(super) async fn watch_usage(&self, request: WatchUsageRequest) -> Result<Stream<WatchUsageResponse>, Error> {
         let view = self.read().await?;
-        let wanted = Wanted::of(&view, &request)?;
+        let wanted = UsageFilter::from_request(&view, &request)?;
         let (sender, receiver) = mpsc::channel(QUEUE);
-        self.streams.spawn(follow(self.clone(), wanted, sender));
+        self.streams.spawn(stream_usage(self.clone(), wanted, sender));
         Ok(ReceiverStream::new(receiver).boxed())
     }
 }
 
-async fn follow(control: ControlService, wanted: Wanted, sender: mpsc::Sender<Result<WatchUsageResponse, Error>>) {
-    let look = control.looks.begin();
-    for pause in usage_pauses() {
-        let sums = wanted.sums(&control.store.view(), &look.told());
+async fn stream_usage(
+    control: ControlService,
+    wanted: UsageFilter,
+    sender: mpsc::Sender<Result<WatchUsageResponse, Error>>,
+) {
+    let look = control.looks.subscribe();
+    for pause in usage_sample_intervals() {
+        let sums = wanted.sums(&control.store.view(), &look.latest());
         if sender.send(Ok(WatchUsageResponse { sums })).await.is_err() {
             return;
         }
@@ -39,7 +43,7 @@ async fn follow(control: ControlService, wanted: Wanted, sender: mpsc::Sender<Re
         tokio::select! {
             () = sender.closed() => return,
             () = control.stop.cancelled() => {
-                let _ = sender.send(Err(super::refusal(&ProposeError::NoQuorum))).await;
+                let _ = sender.send(Err(super::propose_error_to_api(&ProposeError::NoQuorum))).await;
                 return;
             }
             () = control.surroundings.clock.sleep(pause) => {}
@@ -48,16 +52,16 @@ async fn follow(control: ControlService, wanted: Wanted, sender: mpsc::Sender<Re
 }
 
 /// What is asked for. Pure.
-struct Wanted {
+struct UsageFilter {
     scope: UsageScope,
     /// Ids of services or nodes; empty: all.
     ids: BTreeSet<String>,
 }
 
-impl Wanted {
+impl UsageFilter {
     /// # Errors
     /// There is no such service or node.
-    fn of(view: &View, request: &WatchUsageRequest) -> Result<Self, Error> {
+    fn from_request(view: &View, request: &WatchUsageRequest) -> Result<Self, Error> {
         let scope = request.scope();
         let id = |reference: &String| match scope {
             UsageScope::Services => refs::service(view, reference).map(|service| service.id.to_string()),
@@ -66,19 +70,21 @@ impl Wanted {
         Ok(Self { scope, ids: request.refs.iter().map(id).collect::<Result<_, _>>()? })
     }
 
-    fn sums(&self, view: &View, told: &Told) -> Vec<UsageSum> {
+    fn sums(&self, view: &View, told: &UsageByNode) -> Vec<UsageSum> {
         let mut sums: Vec<UsageSum> = match self.scope {
             UsageScope::Services => {
-                let services =
-                    view.services().values().filter(|it| !it.pending_delete && refs::is_among(&self.ids, &it.id));
-                let sum = |id: &str, name: &str| sum(view, told, id, name, view.tasks_of_service(id));
+                let services = view
+                    .services()
+                    .values()
+                    .filter(|it| !it.pending_delete && refs::matches_id_filter(&self.ids, &it.id));
+                let sum = |id: &str, name: &str| sum_usage(view, told, id, name, view.tasks_of_service(id));
                 services.map(|service| sum(&service.id, service.name())).collect()
             }
             UsageScope::Nodes => {
-                let nodes = view.nodes().values().filter(|node| refs::is_among(&self.ids, &node.id));
+                let nodes = view.nodes().values().filter(|node| refs::matches_id_filter(&self.ids, &node.id));
                 let sum = |node: &Node| UsageSum {
                     memory_limit_bytes: memory_of(node),
-                    ..sum(view, told, &node.id, node.hostname(), view.tasks_of_node(&node.id))
+                    ..sum_usage(view, told, &node.id, node.hostname(), view.tasks_of_node(&node.id))
                 };
                 nodes.map(|node| sum(node)).collect()
             }
@@ -93,7 +99,13 @@ fn memory_of(node: &Node) -> u64 {
     resources.map_or(0, |resources| resources.memory_bytes.max(0).unsigned_abs())
 }
 
-fn sum<'a>(view: &View, told: &Told, id: &str, name: &str, tasks: impl Iterator<Item = &'a Arc<Task>>) -> UsageSum {
+fn sum_usage<'a>(
+    view: &View,
+    told: &UsageByNode,
+    id: &str,
+    name: &str,
+    tasks: impl Iterator<Item = &'a Arc<Task>>,
+) -> UsageSum {
     let mut sum = UsageSum { id: id.to_owned(), name: name.to_owned(), ..UsageSum::default() };
     for task in tasks {
         let has_ended = matches!(task.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected);
@@ -152,9 +164,9 @@ mod tests {
         let service = create(Service { id: "s".into(), ..Service::default() });
         store.propose(nodes.chain([service]).chain(tasks.map(create)).collect()).await.unwrap();
         let usage = |id: &str| TaskUsage { task_id: id.into(), nano_cpus: 5, memory_bytes: 7, ..TaskUsage::default() };
-        let told = Told::from([("n1".into(), [("a".into(), usage("a"))].into())]);
+        let told = UsageByNode::from([("n1".into(), [("a".into(), usage("a"))].into())]);
         let sums = |scope, ids: &[&str]| {
-            let wanted = Wanted { scope, ids: ids.iter().map(|id| (*id).to_owned()).collect() };
+            let wanted = UsageFilter { scope, ids: ids.iter().map(|id| (*id).to_owned()).collect() };
             let told = wanted.sums(&store.view(), &told).into_iter();
             let part = |sum: UsageSum| {
                 (sum.id, [sum.running, sum.measured, sum.memory_bytes, sum.memory_limit_bytes, sum.restarts])
@@ -171,7 +183,7 @@ mod tests {
     #[tokio::test]
     async fn nodes_are_asked_only_while_somebody_looks() {
         let (control, _) = control().await;
-        let lookers = control.looks.watch();
+        let lookers = control.looks.watch_subscriber_count();
         let mut answers = control.watch_usage(WatchUsageRequest::default()).await.unwrap();
         let names = answers.next().await.unwrap().unwrap().sums.into_iter().map(|sum| sum.name).collect::<Vec<_>>();
         assert_eq!((names, *lookers.borrow()), (vec!["old".into(), "published".into(), "web".into()], 1));

@@ -7,13 +7,13 @@ use tonic::Request;
 
 use super::secrets::check_data;
 use super::services::counts;
-use super::updates::respecified;
+use super::updates::with_new_spec;
 use super::{ControlService, logins, out_of_sequence, refs, spec};
 use crate::api::{RollBackBlobRequest, SetBlobVersionResponse, StoreAction, UpdateBlobRequest};
 use crate::error::Error;
 use crate::model::{
     Annotations, Blob, BlobKind, BlobReference, BlobVersion, ContainerSpec, Phase, RESTART, Service, blob_references,
-    is_way_to_tell, replaces,
+    is_in_place_on_change, requires_replacement,
 };
 use crate::store::{View, update};
 
@@ -28,12 +28,12 @@ impl ControlService {
         let request = request.into_inner();
         let kind = request.kind();
         let keeps_data = request.annotations.is_some() && request.data.is_empty();
-        request.annotations.iter().try_for_each(|labels| spec::check_room("a secret or a config", labels))?;
+        request.annotations.iter().try_for_each(|labels| spec::check_encoded_size("a secret or a config", labels))?;
         if !keeps_data {
             check_data(kind, &request.r#ref, &request.data)?;
         }
         let on_change = &request.on_change;
-        if !["", RESTART].contains(&on_change.as_str()) && !is_way_to_tell(on_change) {
+        if !["", RESTART].contains(&on_change.as_str()) && !is_in_place_on_change(on_change) {
             let words =
                 format!("invalid on-change {on_change:?}: use restart, signal=NAME, such as signal=HUP, or none");
             return Err(Error::bad_argument(words));
@@ -41,7 +41,10 @@ impl ControlService {
         self.write(|view| {
             let now_ns = self.surroundings.clock.now_ns();
             if kind == BlobKind::Login && !keeps_data {
-                return Ok((logins::renew(view, &request.r#ref, &request.data, now_ns)?, Answer::default()));
+                return Ok((
+                    logins::update_password(view, &request.r#ref, &request.data, now_ns)?,
+                    VersionResult::default(),
+                ));
             }
             let stored = refs::blob(view, kind, &request.r#ref)?;
             if ![0, stored.meta.version].contains(&request.seen_version) {
@@ -50,7 +53,7 @@ impl ControlService {
             let mut blob = relabelled(&stored, request.annotations.as_ref())?;
             if keeps_data || blob.version(blob.version).is_some_and(|present| present.data == request.data) {
                 if request.annotations.is_none() {
-                    return Ok(again_in_force(view, blob, &request.except_service_ids, now_ns));
+                    return Ok(reapply_version(view, blob, &request.except_service_ids, now_ns));
                 }
                 let (mut actions, answer) = unchanged(&blob);
                 actions.extend((blob.annotations != stored.annotations).then(|| update(blob)));
@@ -59,10 +62,10 @@ impl ControlService {
             let number = blob.versions.last().map_or(0, |last| last.number) + 1;
             blob.versions.push(BlobVersion { number, created_at_ns: now_ns, data: request.data.clone() });
             (blob.version, blob.on_change) = (number, on_change.clone());
-            Ok(put_in_force(view, blob, true, &request.except_service_ids, now_ns))
+            Ok(activate_version(view, blob, true, &request.except_service_ids, now_ns))
         })
         .await
-        .map(Answer::into)
+        .map(VersionResult::into)
     }
 
     pub(super) async fn roll_back_blob(
@@ -73,15 +76,15 @@ impl ControlService {
         self.write(|view| {
             let now_ns = self.surroundings.clock.now_ns();
             let mut blob = Blob::clone(&*refs::blob(view, request.kind(), &request.r#ref)?);
-            let number = earlier(&blob, request.version)?;
+            let number = rollback_version(&blob, request.version)?;
             if number == blob.version {
-                return Ok(again_in_force(view, blob, &[], now_ns));
+                return Ok(reapply_version(view, blob, &[], now_ns));
             }
             (blob.version, blob.on_change) = (number, String::new());
-            Ok(put_in_force(view, blob, true, &[], now_ns))
+            Ok(activate_version(view, blob, true, &[], now_ns))
         })
         .await
-        .map(Answer::into)
+        .map(VersionResult::into)
     }
 }
 
@@ -95,7 +98,7 @@ fn relabelled(stored: &Blob, given: Option<&Annotations>) -> Result<Blob, Error>
 }
 
 /// The version that is asked for, 0 being the newest before the one in force.
-fn earlier(blob: &Blob, wanted: u64) -> Result<u64, Error> {
+fn rollback_version(blob: &Blob, wanted: u64) -> Result<u64, Error> {
     let (kind, name, present) = (blob.kind, blob.name(), blob.version);
     let mut numbers = blob.versions.iter().map(|version| version.number);
     match wanted {
@@ -110,59 +113,62 @@ fn earlier(blob: &Blob, wanted: u64) -> Result<u64, Error> {
 
 /// The response, as stored for retried requests.
 #[derive(Default, Serialize, Deserialize)]
-struct Answer {
+struct VersionResult {
     version: u64,
     service_ids: Vec<String>,
 }
 
-impl From<Answer> for SetBlobVersionResponse {
-    fn from(Answer { version, service_ids }: Answer) -> Self {
+impl From<VersionResult> for SetBlobVersionResponse {
+    fn from(VersionResult { version, service_ids }: VersionResult) -> Self {
         Self { version, service_ids }
     }
 }
 
-type Decision = (Vec<StoreAction>, Answer);
+type VersionChange = (Vec<StoreAction>, VersionResult);
 
-fn unchanged(blob: &Blob) -> Decision {
-    (Vec::new(), Answer { version: blob.version, service_ids: Vec::new() })
+fn unchanged(blob: &Blob) -> VersionChange {
+    (Vec::new(), VersionResult { version: blob.version, service_ids: Vec::new() })
 }
 
 /// Gives the version that was in force already to services that have been rolled back to another one.
-fn again_in_force(view: &View, blob: Blob, except: &[String], now_ns: i64) -> Decision {
+fn reapply_version(view: &View, blob: Blob, except: &[String], now_ns: i64) -> VersionChange {
     let nothing = unchanged(&blob);
     // One of them is the blob's own.
-    Some(put_in_force(view, blob, false, except, now_ns)).filter(|(actions, _)| actions.len() > 1).unwrap_or(nothing)
+    Some(activate_version(view, blob, false, except, now_ns))
+        .filter(|(actions, _)| actions.len() > 1)
+        .unwrap_or(nothing)
 }
 
 /// Gives the version that is in force now to every service that has another one: an update as any other, which can be
 /// paused, and rolled back.
-fn put_in_force(view: &View, mut blob: Blob, is_new: bool, except: &[String], now_ns: i64) -> Decision {
-    let mut answer = Answer { version: blob.version, service_ids: Vec::new() };
+fn activate_version(view: &View, mut blob: Blob, is_new: bool, except: &[String], now_ns: i64) -> VersionChange {
+    let mut answer = VersionResult { version: blob.version, service_ids: Vec::new() };
     let mut actions = Vec::new();
     // The version that was current until now is the rollback target of services that track the current version.
     let mut needed = BTreeSet::from_iter(view.blobs().get(&blob.id).map(|before| before.version));
     for stored in view.services().values().filter(|service| !service.pending_delete) {
         let mut wanted = stored.spec.clone();
-        let mut has_other = is_new && blob.on_change == RESTART && follows(&wanted.task.container, &blob.id);
+        let mut has_other =
+            is_new && blob.on_change == RESTART && tracks_current_version(&wanted.task.container, &blob.id);
         wanted.task.force_update += u64::from(has_other);
-        for reference in pinned(&mut wanted.task.container, &blob.id) {
+        for reference in pinned_references(&mut wanted.task.container, &blob.id) {
             has_other |= reference.version != blob.version;
-            (reference.version, reference.in_place) = (blob.version, is_way_to_tell(&blob.on_change));
+            (reference.version, reference.in_place) = (blob.version, is_in_place_on_change(&blob.on_change));
         }
         let is_excepted = except.iter().any(|id| id == stored.id.as_str());
         if !has_other || is_excepted {
-            if is_new && !is_excepted && tries_template(view, stored, &blob) {
+            if is_new && !is_excepted && reports_template_errors(view, stored, &blob) {
                 answer.service_ids.push(stored.id.to_string());
             }
-            needed.extend(versions(view, stored, &blob.id));
+            needed.extend(versions_in_use(view, stored, &blob.id));
             continue;
         }
-        let mut service = respecified(view, stored, wanted, now_ns);
+        let mut service = with_new_spec(view, stored, wanted, now_ns);
         // A user who swaps a file may not know that an update is paused.
-        if stored.phase() == Phase::Paused && !replaces(&stored.spec, &service.spec) {
+        if stored.phase() == Phase::Paused && !requires_replacement(&stored.spec, &service.spec) {
             service.update_status.clone_from(&stored.update_status);
         }
-        needed.extend(versions(view, &service, &blob.id));
+        needed.extend(versions_in_use(view, &service, &blob.id));
         // A job's tasks are not replaced: those that start from now on have it.
         answer.service_ids.extend((!service.spec.mode.is_job()).then(|| service.id.to_string()));
         actions.push(update(service));
@@ -178,8 +184,8 @@ fn put_in_force(view: &View, mut blob: Blob, is_new: bool, except: &[String], no
 }
 
 /// Whether a client that waits for the service learns if the template expands, and is blocked by nothing else.
-fn tries_template(view: &View, service: &Service, blob: &Blob) -> bool {
-    if blob.template_driver.is_empty() || !follows(&service.spec.task.container, &blob.id) {
+fn reports_template_errors(view: &View, service: &Service, blob: &Blob) -> bool {
+    if blob.template_driver.is_empty() || !tracks_current_version(&service.spec.task.container, &blob.id) {
         return false;
     }
     let counts = counts(view, service);
@@ -188,18 +194,18 @@ fn tries_template(view: &View, service: &Service, blob: &Blob) -> bool {
 }
 
 /// Whether a container has the version in force, whichever that is.
-fn follows(container: &ContainerSpec, id: &str) -> bool {
+fn tracks_current_version(container: &ContainerSpec, id: &str) -> bool {
     blob_references(container).any(|(_, reference)| reference.blob_id == id && reference.is_live())
 }
 
 /// The references by which a container keeps the version that it has.
-fn pinned<'a>(container: &'a mut ContainerSpec, id: &'a str) -> impl Iterator<Item = &'a mut BlobReference> {
+fn pinned_references<'a>(container: &'a mut ContainerSpec, id: &'a str) -> impl Iterator<Item = &'a mut BlobReference> {
     let all = container.secrets.iter_mut().chain(&mut container.configs);
     all.filter(move |reference| reference.blob_id == id && !reference.is_live())
 }
 
 /// The versions that a service or one of its tasks has, or that it may go back to.
-fn versions(view: &View, service: &Service, id: &str) -> BTreeSet<u64> {
+fn versions_in_use(view: &View, service: &Service, id: &str) -> BTreeSet<u64> {
     let specs = service.previous_spec.iter().chain([&service.spec]);
     let references = specs.flat_map(|spec| blob_references(&spec.task.container)).map(|(_, reference)| reference);
     references.chain(view.blobs_of_tasks(service)).filter(|it| it.blob_id == id).map(|it| it.version).collect()

@@ -25,26 +25,28 @@ impl ControlService {
         let view = self.read().await?;
         let id = refs::service(&view, &request.r#ref)?.id.clone();
         let tell = move |before: Option<&View>, view: &View| match before {
-            Some(before) => news(before, view, &id).map(|news| if request.changes { news } else { whole(view, &id) }),
-            None => Some(whole(view, &id)),
+            Some(before) => {
+                delta_since(before, view, &id).map(|news| if request.changes { news } else { full_snapshot(view, &id) })
+            }
+            None => Some(full_snapshot(view, &id)),
         };
-        let told = self.watched(tell, |news| news.removed);
-        Ok(if request.parts { chunking::split(told) } else { told })
+        let told = self.spawn_watch_stream(tell, |news| news.removed);
+        Ok(if request.parts { chunking::split_responses(told) } else { told })
     }
 
     /// Streams what `tell` computes from the previous and the newest state, until `is_last` holds.
-    pub(super) fn watched<T: Send + 'static>(
+    pub(super) fn spawn_watch_stream<T: Send + 'static>(
         &self,
         tell: impl Fn(Option<&View>, &View) -> Option<T> + Send + 'static,
         is_last: fn(&T) -> bool,
     ) -> Stream<T> {
         let (sender, receiver) = mpsc::channel(QUEUE);
-        self.streams.spawn(follow(self.clone(), sender, tell, is_last));
+        self.streams.spawn(stream_changes(self.clone(), sender, tell, is_last));
         ReceiverStream::new(receiver).boxed()
     }
 }
 
-async fn follow<T: Send>(
+async fn stream_changes<T: Send>(
     control: ControlService,
     sender: mpsc::Sender<Result<T, Error>>,
     tell: impl Fn(Option<&View>, &View) -> Option<T> + Send,
@@ -66,7 +68,7 @@ async fn follow<T: Send>(
         tokio::select! {
             () = sender.closed() => return,
             () = control.stop.cancelled() => {
-                let _ = sender.send(Err(super::refusal(&ProposeError::NoQuorum))).await;
+                let _ = sender.send(Err(super::propose_error_to_api(&ProposeError::NoQuorum))).await;
                 return;
             }
             changed = views.changed() => if changed.is_err() { return },
@@ -74,15 +76,15 @@ async fn follow<T: Send>(
     }
 }
 
-fn whole(view: &View, id: &ServiceId) -> WatchServiceResponse {
+fn full_snapshot(view: &View, id: &ServiceId) -> WatchServiceResponse {
     let tasks = view.tasks_of_service(id);
     let node_ids: BTreeSet<&NodeId> = view.tasks_of_service(id).map(|task| &task.node_id).collect();
-    answer(view, id, tasks, node_ids)
+    build_response(view, id, tasks, node_ids)
 }
 
 /// What differs from an older state; `None` if nothing does that concerns the service.
-fn news(before: &View, view: &View, id: &ServiceId) -> Option<WatchServiceResponse> {
-    let Some(changed) = view.changed_since(before.version()) else { return Some(whole(view, id)) };
+fn delta_since(before: &View, view: &View, id: &ServiceId) -> Option<WatchServiceResponse> {
+    let Some(changed) = view.changed_since(before.version()) else { return Some(full_snapshot(view, id)) };
     let of_service = |view: &View, task: &TaskId| view.tasks().get(task).filter(|task| task.service_id == *id).cloned();
     let tasks: Vec<Arc<Task>> = changed.tasks.iter().filter_map(|task| of_service(view, task)).collect();
     let is_gone = |task: &&TaskId| of_service(view, task).is_none() && of_service(before, task).is_some();
@@ -92,11 +94,11 @@ fn news(before: &View, view: &View, id: &ServiceId) -> Option<WatchServiceRespon
     let node_ids: BTreeSet<&NodeId> =
         changed.nodes.iter().filter(has_task).chain(tasks.iter().map(|task| &task.node_id)).collect();
     let is_same = !changed.services.contains(id) && tasks.is_empty() && gone_task_ids.is_empty() && node_ids.is_empty();
-    let news = || answer(view, id, tasks.iter(), node_ids);
+    let news = || build_response(view, id, tasks.iter(), node_ids);
     (!is_same).then(|| WatchServiceResponse { changes: true, gone_task_ids, ..news() })
 }
 
-fn answer<'a>(
+fn build_response<'a>(
     view: &View,
     id: &ServiceId,
     tasks: impl Iterator<Item = &'a Arc<Task>>,
@@ -134,7 +136,7 @@ mod tests {
             let before = view.clone();
             let version = before.version() + 1;
             view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, version).unwrap();
-            let news = news(&before, &view, &"web".into());
+            let news = delta_since(&before, &view, &"web".into());
             let ids = |news: WatchServiceResponse| {
                 let tasks: Vec<String> = news.tasks.into_iter().map(|task| task.id).collect();
                 let nodes: Vec<String> = news.nodes.into_iter().map(|node| node.id).collect();
@@ -145,7 +147,7 @@ mod tests {
         let tasks = [task("a", "web", "n1"), task("b", "web", "n1"), task("c", "db", "n2")];
         let begun = [node("n1"), node("n2"), service("web"), service("db")].into_iter().chain(tasks.map(create));
         let (view, _) = after(begun.collect());
-        assert_eq!(whole(&view, &"web".into()).tasks.len(), 2);
+        assert_eq!(full_snapshot(&view, &"web".into()).tasks.len(), 2);
         let stored = |id: &str| Task::clone(&view.tasks()[id]);
         let told = |tasks: &str, nodes: &str, gone: &str| Some([tasks, nodes, gone].map(str::to_owned));
         assert_eq!(after(vec![update(stored("b"))]).1, told("b", "n1", ""));

@@ -13,29 +13,29 @@ const BLOB_BYTES_MAX: usize = 16 << 20;
 
 /// One message to a node.
 #[derive(Debug)]
-pub(crate) struct Parcel {
+pub(crate) struct AssignmentUpdate {
     /// With the changes that are for this node alone.
     pub(super) batch: Batch,
     /// Those of its networks' tables, which follow.
     shared: Vec<EncodedChanges>,
 }
 
-impl Parcel {
+impl AssignmentUpdate {
     /// Whether it says what the node's networks are like.
-    pub(super) fn is_of_networks(&self) -> bool {
-        self.batch.complete || !self.shared.is_empty() || self.batch.changes.iter().any(Change::is_of_networks)
+    pub(super) fn affects_networks(&self) -> bool {
+        self.batch.complete || !self.shared.is_empty() || self.batch.changes.iter().any(Change::affects_networks)
     }
 }
 
-impl From<Parcel> for SplicedAssignments {
-    fn from(given: Parcel) -> Self {
+impl From<AssignmentUpdate> for SplicedAssignments {
+    fn from(given: AssignmentUpdate) -> Self {
         Self { message: given.batch.into(), shared: given.shared }
     }
 }
 
 /// What was sent to a node in this session.
 #[derive(Debug, Default)]
-pub(crate) struct Sent {
+pub(crate) struct SentAssignments {
     /// What only this node is told.
     own: Assignments,
     /// The version at which that was looked at; 0: it has to be.
@@ -50,7 +50,7 @@ pub(crate) struct Sent {
     pub(crate) has_more: bool,
 }
 
-impl Sent {
+impl SentAssignments {
     /// Nothing was sent yet: the next is the complete set.
     pub(crate) fn is_empty(&self) -> bool {
         self.sequence == 0
@@ -65,10 +65,10 @@ impl Sent {
 
     /// What has to be sent so that the node knows all that `tables` say to it, or the first part of it; `None` if it
     /// does.
-    pub(crate) fn advance(&mut self, tables: &Tables, node_id: &str) -> Option<Parcel> {
+    pub(crate) fn advance(&mut self, tables: &Tables, node_id: &str) -> Option<AssignmentUpdate> {
         let mut changes = Vec::new();
-        if self.has_more || self.looked_at == 0 || self.looked_at < tables.own_since(node_id) {
-            changes = self.take_own(tables.own(node_id));
+        if self.has_more || self.looked_at == 0 || self.looked_at < tables.own_changed_at(node_id) {
+            changes = self.diff_own(tables.own_assignments(node_id));
             self.looked_at = tables.view().version();
         }
         let networks = self.own.keys().map_while(|key| match key {
@@ -76,17 +76,17 @@ impl Sent {
             _ => None,
         });
         let carried = networks.filter_map(|id| Some((id.clone(), tables.table(id)?.clone()))).collect();
-        let shared = self.take_tables(carried, &mut changes);
-        self.parcel(changes, shared)
+        let shared = self.diff_tables(carried, &mut changes);
+        self.build_update(changes, shared)
     }
 
-    fn take_own(&mut self, mut own: Assignments) -> Vec<Change> {
-        self.put_off(&mut own);
+    fn diff_own(&mut self, mut own: Assignments) -> Vec<Change> {
+        self.defer_excess_blobs(&mut own);
         let (mut changes, mut news) = (Vec::new(), Vec::new());
         for pair in self.own.iter().merge_join_by(&own, |(sent, _), (key, _)| sent.cmp(key)) {
             match pair {
                 EitherOrBoth::Left((key, _)) => changes.push(Change::Remove(key.clone())),
-                EitherOrBoth::Both((_, sent), (_, assignment)) if sent.tells_the_same(assignment) => {}
+                EitherOrBoth::Both((_, sent), (_, assignment)) if sent.has_same_content(assignment) => {}
                 EitherOrBoth::Both(_, (_, assignment)) | EitherOrBoth::Right((_, assignment)) => {
                     news.push(Change::Put(assignment.clone()));
                 }
@@ -98,15 +98,15 @@ impl Sent {
     }
 
     /// What is new in them. What goes with the networks that the node has left is added to `changes`.
-    fn take_tables(&mut self, tables: BTreeMap<NetworkId, Table>, changes: &mut Vec<Change>) -> Vec<EncodedChanges> {
+    fn diff_tables(&mut self, tables: BTreeMap<NetworkId, Table>, changes: &mut Vec<Change>) -> Vec<EncodedChanges> {
         let left = self.tables.iter().filter(|(network, _)| !tables.contains_key(*network));
-        changes.extend(left.flat_map(|(_, table)| table.farewell()));
-        let news = tables.iter().filter_map(|(network, table)| table.news(self.tables.get(network))).collect();
+        changes.extend(left.flat_map(|(_, table)| table.removals()));
+        let news = tables.iter().filter_map(|(network, table)| table.changes_since(self.tables.get(network))).collect();
         self.tables = tables;
         news
     }
 
-    fn parcel(&mut self, changes: Vec<Change>, shared: Vec<EncodedChanges>) -> Option<Parcel> {
+    fn build_update(&mut self, changes: Vec<Change>, shared: Vec<EncodedChanges>) -> Option<AssignmentUpdate> {
         let first = self.is_empty();
         if changes.is_empty() && shared.is_empty() && !first {
             return None;
@@ -115,11 +115,11 @@ impl Sent {
         self.sequence += 1;
         self.shared.clone_from(&shared);
         let batch = Batch { complete: first, applies_to, results_in: self.sequence.to_string(), changes };
-        Some(Parcel { batch, shared })
+        Some(AssignmentUpdate { batch, shared })
     }
 
     /// Leaves out secrets and configs that would make the message too large: their tasks wait for them anyway.
-    fn put_off(&mut self, wanted: &mut Assignments) {
+    fn defer_excess_blobs(&mut self, wanted: &mut Assignments) {
         let mut bytes = 0;
         let before = wanted.len();
         wanted.retain(|key, assignment| match assignment {
@@ -150,14 +150,14 @@ mod tests {
         tasks.iter().map(assignment).map(|assignment| (assignment.key(), assignment)).collect()
     }
 
-    fn step(sent: &mut Sent, own: Assignments) -> Option<Batch> {
-        let changes = sent.take_own(own);
-        sent.parcel(changes, Vec::new()).map(|parcel| parcel.batch)
+    fn step(sent: &mut SentAssignments, own: Assignments) -> Option<Batch> {
+        let changes = sent.diff_own(own);
+        sent.build_update(changes, Vec::new()).map(|parcel| parcel.batch)
     }
 
     #[test]
     fn the_complete_set_comes_first_and_then_only_differences() {
-        let mut sent = Sent::default();
+        let mut sent = SentAssignments::default();
         let first = step(&mut sent, set(&[("a", TaskState::Running, TaskState::Assigned)])).unwrap();
         assert_eq!((first.complete, first.changes.len()), (true, 1));
         assert!(step(&mut sent, set(&[("a", TaskState::Running, TaskState::Running)])).is_none());
@@ -175,7 +175,7 @@ mod tests {
             Assignment::Blob(Arc::new(blob))
         };
         let wanted: Assignments = (0..40).map(blob).map(|blob| (blob.key(), blob)).collect();
-        let mut sent = Sent::default();
+        let mut sent = SentAssignments::default();
         let mut batches = Vec::new();
         while let Some(batch) = step(&mut sent, wanted.clone()) {
             batches.push((batch.complete, batch.changes.len(), sent.has_more));
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn an_empty_first_set_is_sent_too() {
-        let mut sent = Sent::default();
+        let mut sent = SentAssignments::default();
         assert!(step(&mut sent, Assignments::new()).unwrap().complete);
         assert!(step(&mut sent, Assignments::new()).is_none());
     }

@@ -2,41 +2,41 @@
 
 use std::time::{Duration, Instant};
 
-use crate::store::{Haste, View};
+use crate::store::{DebounceBypass, View};
 
 /// Number of batches that use the short delay after a pause or a service change, so that a single task does not wait at
 /// each of its steps.
-const SOON: usize = 8;
-const SOON_WAIT: Duration = Duration::from_millis(5);
-const WAIT: Duration = Duration::from_millis(50);
+const FAST_BATCHES: usize = 8;
+const FAST_DELAY: Duration = Duration::from_millis(5);
+const BATCH_DELAY: Duration = Duration::from_millis(50);
 /// What counts as a pause.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Debounce state for one kind of change.
 #[derive(Debug)]
-pub(super) struct Pacing {
+pub(super) struct Debouncer {
     last: Option<Instant>,
-    haste: Haste,
+    haste: DebounceBypass,
 }
 
-impl Default for Pacing {
+impl Default for Debouncer {
     fn default() -> Self {
-        Self { last: None, haste: Haste::new(SOON) }
+        Self { last: None, haste: DebounceBypass::new(FAST_BATCHES) }
     }
 }
 
-impl Pacing {
+impl Debouncer {
     /// How long to wait for more changes, now that one has arrived.
-    pub(super) fn wait(&mut self, view: &View, now: Instant) -> Duration {
+    pub(super) fn delay(&mut self, view: &View, now: Instant) -> Duration {
         let has_paused = self.last.replace(now).is_none_or(|last| now.saturating_duration_since(last) >= PAUSE);
-        if self.haste.takes(view, now, has_paused) { SOON_WAIT } else { WAIT }
+        if self.haste.try_take(view, now, has_paused) { FAST_DELAY } else { BATCH_DELAY }
     }
 
     /// The same for node reports. A node sends no more until it gets a response, so a long wait is pointless with few
     /// nodes.
-    pub(super) fn wait_for_nodes(&mut self, view: &View, now: Instant) -> Duration {
+    pub(super) fn delay_for_reports(&mut self, view: &View, now: Instant) -> Duration {
         let nodes = u32::try_from(view.nodes().len()).unwrap_or(u32::MAX);
-        self.wait(view, now).min(SOON_WAIT.saturating_mul(nodes))
+        self.delay(view, now).min(FAST_DELAY.saturating_mul(nodes))
     }
 }
 
@@ -48,21 +48,21 @@ mod tests {
 
     #[test]
     fn little_news_is_passed_on_soon_and_much_together() {
-        let (begun, mut pacing) = (Instant::now(), Pacing::default());
-        let mut at = |milliseconds| pacing.wait(&View::default(), begun + Duration::from_millis(milliseconds));
-        assert!((0..8).all(|turn| at(turn * 10) == SOON_WAIT));
-        assert_eq!((at(80), at(130), at(629)), (WAIT, WAIT, WAIT));
-        assert_eq!(at(1129), SOON_WAIT);
+        let (begun, mut pacing) = (Instant::now(), Debouncer::default());
+        let mut at = |milliseconds| pacing.delay(&View::default(), begun + Duration::from_millis(milliseconds));
+        assert!((0..8).all(|turn| at(turn * 10) == FAST_DELAY));
+        assert_eq!((at(80), at(130), at(629)), (BATCH_DELAY, BATCH_DELAY, BATCH_DELAY));
+        assert_eq!(at(1129), FAST_DELAY);
     }
 
     #[tokio::test]
     async fn the_fewer_nodes_there_are_the_less_they_wait_for_each_other() {
-        let (store, now, mut pacing) = (MemoryStore::new(), Instant::now(), Pacing::default());
-        (0..SOON).for_each(|_| _ = pacing.wait(&store.view(), now));
+        let (store, now, mut pacing) = (MemoryStore::new(), Instant::now(), Debouncer::default());
+        (0..FAST_BATCHES).for_each(|_| _ = pacing.delay(&store.view(), now));
         let mut waits = Vec::new();
         for number in 0..20 {
             store.propose(vec![create(Node { id: format!("n{number}").into(), ..Node::default() })]).await.unwrap();
-            waits.push(pacing.wait_for_nodes(&store.view(), now).as_millis());
+            waits.push(pacing.delay_for_reports(&store.view(), now).as_millis());
         }
         assert_eq!([waits[0], waits[2], waits[19]], [5, 15, 50]);
     }

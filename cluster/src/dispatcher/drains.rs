@@ -18,11 +18,11 @@ use super::tables::Table;
 use crate::model::Task;
 
 /// Unacknowledged sets tracked per node; further ones are merged into the last.
-const PARTS_MAX: usize = 256;
+const PENDING_SETS_MAX: usize = 256;
 
 /// How much of the network state sent to a node it has applied.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct ApplyProgress {
     /// The node sends acknowledgements.
     acknowledges: bool,
     /// The tables version up to which everything has been sent.
@@ -33,7 +33,7 @@ pub(super) struct Progress {
     hangs: bool,
 }
 
-impl Progress {
+impl ApplyProgress {
     /// Of a node that has been told nothing.
     pub(super) fn new(acknowledges: bool) -> Self {
         Self { acknowledges, ..Self::default() }
@@ -41,9 +41,9 @@ impl Progress {
 
     /// Records that the tables of `version` were sent; `part` is the number of the set that changes the node's
     /// networks, if any.
-    pub(super) fn tell(&mut self, version: u64, part: Option<u64>) {
+    pub(super) fn record_sent(&mut self, version: u64, part: Option<u64>) {
         if let Some(part) = part.filter(|_| self.acknowledges) {
-            let is_full = self.pending.len() >= PARTS_MAX;
+            let is_full = self.pending.len() >= PENDING_SETS_MAX;
             match self.pending.back_mut().filter(|_| is_full) {
                 Some(last) => last.1 = part,
                 None => self.pending.push_back((self.told, part)),
@@ -53,7 +53,7 @@ impl Progress {
     }
 
     /// It has applied this set, and all before.
-    pub(super) fn applied(&mut self, part: u64) {
+    pub(super) fn record_applied(&mut self, part: u64) {
         self.hangs = false;
         while self.pending.front().is_some_and(|(_, first)| *first <= part) {
             self.pending.pop_front();
@@ -61,16 +61,20 @@ impl Progress {
     }
 
     /// Whether it has applied, or at least been told, all that tables of `version` say.
-    fn has_come_to(&self, version: u64) -> bool {
+    fn has_reached(&self, version: u64) -> bool {
         self.told >= version && self.pending.front().is_none_or(|(behind, _)| *behind >= version)
     }
 }
 
 /// Whether a node reaches `version` in time. A busy node takes seconds; a hung one delays only the first task that
 /// stops.
-async fn comes_to(progress: &watch::Sender<Progress>, version: u64, late: impl Future<Output = ()>) -> bool {
+async fn wait_for_version(
+    progress: &watch::Sender<ApplyProgress>,
+    version: u64,
+    late: impl Future<Output = ()>,
+) -> bool {
     let mut seen = progress.subscribe();
-    let settled = async { seen.wait_for(|it| it.hangs || it.has_come_to(version)).await.is_ok() };
+    let settled = async { seen.wait_for(|it| it.hangs || it.has_reached(version)).await.is_ok() };
     tokio::select! {
         biased;
         _ = settled => {}
@@ -79,7 +83,7 @@ async fn comes_to(progress: &watch::Sender<Progress>, version: u64, late: impl F
             progress.send_modify(|progress| progress.hangs = !progress.pending.is_empty());
         }
     }
-    progress.borrow().has_come_to(version)
+    progress.borrow().has_reached(version)
 }
 
 impl Shared {
@@ -97,15 +101,15 @@ impl Shared {
         for network in &task.networks {
             let Some(version) = tables.table(&network.network_id).map(Table::version) else { continue };
             for node in tables.view().nodes_of_network(&network.network_id) {
-                let Some(session) = self.sessions.of(&node.id) else { continue };
+                let Some(session) = self.sessions.session_of(&node.id) else { continue };
                 unsure |= !session.progress.borrow().acknowledges;
                 let has_come = async move {
-                    let late = self.surroundings.clock.sleep(self.timing.drained()).map(|()| {
+                    let late = self.surroundings.clock.sleep(self.timing.drain_timeout()).map(|()| {
                         tracing::warn!(node.id = %node.id, "timed out waiting for the node to update its load \
                          balancer; it may still send connections to stopping tasks");
                     });
                     tokio::select! {
-                        has_come = comes_to(&session.progress, version, late) => has_come,
+                        has_come = wait_for_version(&session.progress, version, late) => has_come,
                         () = session.ended.cancelled() => true,
                     }
                 };
@@ -122,44 +126,44 @@ mod tests {
 
     #[test]
     fn a_version_is_in_force_when_all_parts_that_tell_of_it_are() {
-        let mut node = Progress::new(true);
-        node.tell(10, Some(1));
-        assert!(!node.has_come_to(10));
-        node.applied(1);
-        assert!(node.has_come_to(10) && !node.has_come_to(11));
+        let mut node = ApplyProgress::new(true);
+        node.record_sent(10, Some(1));
+        assert!(!node.has_reached(10));
+        node.record_applied(1);
+        assert!(node.has_reached(10) && !node.has_reached(11));
         // What concerns others only changes nothing here.
-        node.tell(12, None);
-        assert!(node.has_come_to(12));
-        node.tell(15, Some(3));
-        node.tell(18, Some(4));
-        assert!(node.has_come_to(12) && !node.has_come_to(13));
-        node.applied(3);
-        assert!(node.has_come_to(15) && !node.has_come_to(16));
-        node.applied(4);
-        assert!(node.has_come_to(18));
+        node.record_sent(12, None);
+        assert!(node.has_reached(12));
+        node.record_sent(15, Some(3));
+        node.record_sent(18, Some(4));
+        assert!(node.has_reached(12) && !node.has_reached(13));
+        node.record_applied(3);
+        assert!(node.has_reached(15) && !node.has_reached(16));
+        node.record_applied(4);
+        assert!(node.has_reached(18));
     }
 
     #[test]
     fn a_node_that_hangs_is_waited_for_once_and_again_when_it_goes_on() {
-        let node = watch::Sender::new(Progress::new(true));
-        let at_once = |version| comes_to(&node, version, std::future::pending()).now_or_never();
-        node.send_modify(|node| (1..=2).for_each(|version| node.tell(version, Some(version))));
+        let node = watch::Sender::new(ApplyProgress::new(true));
+        let at_once = |version| wait_for_version(&node, version, std::future::pending()).now_or_never();
+        node.send_modify(|node| (1..=2).for_each(|version| node.record_sent(version, Some(version))));
         assert_eq!(at_once(1), None);
-        assert_eq!(comes_to(&node, 1, async {}).now_or_never(), Some(false));
+        assert_eq!(wait_for_version(&node, 1, async {}).now_or_never(), Some(false));
         assert_eq!(at_once(2), Some(false));
-        node.send_modify(|node| node.applied(1));
+        node.send_modify(|node| node.record_applied(1));
         assert_eq!([at_once(1), at_once(2)], [Some(true), None]);
     }
 
     #[test]
     fn who_applies_nothing_costs_no_memory_and_who_tells_nothing_is_believed() {
-        let (mut stuck, mut silent) = (Progress::new(true), Progress::new(false));
+        let (mut stuck, mut silent) = (ApplyProgress::new(true), ApplyProgress::new(false));
         for version in 1..10_000 {
-            stuck.tell(version, Some(version));
-            silent.tell(version, Some(version));
+            stuck.record_sent(version, Some(version));
+            silent.record_sent(version, Some(version));
         }
-        assert!(stuck.pending.len() <= PARTS_MAX && !stuck.has_come_to(9_000));
-        stuck.applied(9_999);
-        assert!(stuck.has_come_to(9_999) && silent.has_come_to(9_999));
+        assert!(stuck.pending.len() <= PENDING_SETS_MAX && !stuck.has_reached(9_000));
+        stuck.record_applied(9_999);
+        assert!(stuck.has_reached(9_999) && silent.has_reached(9_999));
     }
 }

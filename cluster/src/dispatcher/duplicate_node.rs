@@ -9,7 +9,7 @@ use super::Shared;
 use crate::transport::Caller;
 
 /// Between two looks at the session, milliseconds before they are scaled: a small part of the time that a node has to return.
-const LOOK_MS: u64 = 100;
+const POLL_INTERVAL_MS: u64 = 100;
 /// Beyond the time in which a dead connection is found, and within that which an agent waits for its answer; likewise.
 const MARGIN_MS: u64 = 500;
 
@@ -19,9 +19,10 @@ impl Shared {
     ///
     /// # Errors
     /// If that session outlasts any whose connection is dead.
-    pub(super) async fn refuse_copy(&self, caller: &Caller) -> Result<(), Status> {
+    pub(super) async fn reject_duplicate_node(&self, caller: &Caller) -> Result<(), Status> {
         let (clock, timing) = (&self.surroundings.clock, self.timing);
-        let deadline = clock.instant() + timing.quiet() + timing.sign_of_life() + timing.scale(MARGIN_MS);
+        let deadline =
+            clock.instant() + timing.keepalive_interval() + timing.keepalive_timeout() + timing.scale(MARGIN_MS);
         while let Some(addr) = self.in_session_elsewhere(caller) {
             if clock.instant() >= deadline {
                 return Err(Status::already_exists(format!(
@@ -29,20 +30,20 @@ impl Shared {
                      swarm directory"
                 )));
             }
-            clock.sleep(timing.scale(LOOK_MS)).await;
+            clock.sleep(timing.scale(POLL_INTERVAL_MS)).await;
         }
         Ok(())
     }
 
-    /// From where, if it is. A manager that calls from where raft knows it is the original, whoever came first.
+    /// From where, if it is. A manager that calls from where raft knows it is the original, whichever came first.
     fn in_session_elsewhere(&self, caller: &Caller) -> Option<String> {
         let view = self.store.view();
         let node = view.nodes().get(&caller.node_id)?;
         let ip = caller.addr?.ip().to_canonical();
-        let from = node.shown_address(ip);
+        let from = node.display_address(ip);
         let member = node.manager_status.as_ref().and_then(|status| status.addr.parse::<SocketAddr>().ok());
         let is_known =
             node.status.addr.parse::<IpAddr>().ok() == Some(from) || member.is_some_and(|addr| addr.ip() == from);
-        (!is_known && self.sessions.goes_on_elsewhere(&node.id, ip)).then(|| node.status.addr.clone())
+        (!is_known && self.sessions.has_session_elsewhere(&node.id, ip)).then(|| node.status.addr.clone())
     }
 }

@@ -9,7 +9,7 @@ use crate::model::{
     Assignment, Assignments, Attachment, EndpointMode, NetworkEndpoint, NetworkId, NetworkService, Node, Service, Task,
     TaskState, UpdateState,
 };
-use crate::store::{Changed, View};
+use crate::store::{ChangedObjects, View};
 
 /// A longer template gives its tasks no names: it is read anew for each.
 const TEMPLATE_BYTES_MAX: usize = 4096;
@@ -17,8 +17,8 @@ const TEMPLATE_BYTES_MAX: usize = 4096;
 const NAME_BYTES_MAX: usize = 253;
 
 /// The entries of those `objects` that exist in `view`.
-pub(super) fn entries(view: &View, objects: &Changed) -> Assignments {
-    let mut entries = Entries { view, all: Assignments::new() };
+pub(super) fn network_entries(view: &View, objects: &ChangedObjects) -> Assignments {
+    let mut entries = EntriesBuilder { view, all: Assignments::new() };
     objects.services.iter().filter_map(|id| view.services().get(id)).for_each(|found| entries.add_service(found));
     objects.nodes.iter().filter_map(|id| view.nodes().get(id)).for_each(|found| entries.add_node(found));
     objects.tasks.iter().filter_map(|id| view.tasks().get(id)).for_each(|found| entries.add_task(found));
@@ -28,12 +28,12 @@ pub(super) fn entries(view: &View, objects: &Changed) -> Assignments {
 }
 
 /// The address without prefix length.
-pub(super) fn bare(address: &str) -> String {
+pub(super) fn strip_prefix_len(address: &str) -> String {
     address.split('/').next().unwrap_or_default().to_owned()
 }
 
 /// The node's data path address, and whether the node is up.
-pub(super) fn reach<'a>(view: &'a View, node: &str) -> Option<(&'a str, bool)> {
+pub(super) fn node_reachability<'a>(view: &'a View, node: &str) -> Option<(&'a str, bool)> {
     let node = view.nodes().get(node)?;
     Some((node.data_path()?, !node.is_down()))
 }
@@ -64,19 +64,19 @@ fn hostname(view: &View, task: &Task) -> Option<String> {
     name.ok().filter(|name| name.len() <= NAME_BYTES_MAX)
 }
 
-struct Entries<'a> {
+struct EntriesBuilder<'a> {
     view: &'a View,
     all: Assignments,
 }
 
-impl Entries<'_> {
+impl EntriesBuilder<'_> {
     fn put(&mut self, assignment: Assignment) {
         self.all.insert(assignment.key(), assignment);
     }
 
     /// A node that never registered, or with an address of another kind, has none where its endpoints could be reached.
     fn add_endpoint(&mut self, endpoint: NetworkEndpoint) {
-        if let Some((node_addr, _)) = reach(self.view, &endpoint.node_id) {
+        if let Some((node_addr, _)) = node_reachability(self.view, &endpoint.node_id) {
             let node_addr = node_addr.to_owned();
             self.put(Assignment::Endpoint(Arc::new(NetworkEndpoint { node_addr, ..endpoint })));
         }
@@ -91,7 +91,7 @@ impl Entries<'_> {
                 network_id: vip.network_id.clone(),
                 service_id: service.id.clone(),
                 name: service.id.to_string(),
-                vip: bare(&vip.address),
+                vip: strip_prefix_len(&vip.address),
                 balance: service.spec.endpoint.balance,
                 idle_timeout_ns: service.spec.endpoint.idle_timeout_ns,
                 ..NetworkService::default()
@@ -108,7 +108,7 @@ impl Entries<'_> {
         let endpoint = service.endpoint.clone().unwrap_or_default();
         let vip_on = |network: &str| {
             let vip = endpoint.virtual_ip_on(network);
-            vip.filter(|_| endpoint.mode == EndpointMode::Vip).map(bare).unwrap_or_default()
+            vip.filter(|_| endpoint.mode == EndpointMode::Vip).map(strip_prefix_len).unwrap_or_default()
         };
         let mut add = |network: &NetworkId, aliases: Vec<String>, ports| {
             let entry = NetworkService {
@@ -150,7 +150,7 @@ impl Entries<'_> {
         for attachment in &node.attachments {
             self.add_endpoint(NetworkEndpoint {
                 network_id: attachment.network_id.clone(),
-                address: bare(&attachment.address),
+                address: strip_prefix_len(&attachment.address),
                 node_id: node.id.clone(),
                 ..NetworkEndpoint::default()
             });
@@ -161,7 +161,7 @@ impl Entries<'_> {
         if !task.is_on_its_node() {
             return;
         }
-        let answers = reach(self.view, &task.node_id).is_some_and(|(_, answers)| answers);
+        let answers = node_reachability(self.view, &task.node_id).is_some_and(|(_, answers)| answers);
         let running = task.state() == TaskState::Running && answers;
         let wanted = task.is_wanted() && !task.status.draining;
         let hostname = hostname(self.view, task);
@@ -172,7 +172,7 @@ impl Entries<'_> {
             let names = std::iter::once(task.name()).chain(host).filter(|name| !name.is_empty());
             self.add_endpoint(NetworkEndpoint {
                 network_id: network.network_id.clone(),
-                address: bare(&network.address),
+                address: strip_prefix_len(&network.address),
                 node_id: task.node_id.clone(),
                 service_id: task.service_id.clone(),
                 task_id: task.id.clone(),
@@ -191,7 +191,7 @@ impl Entries<'_> {
         let names = std::iter::once(&attachment.container_name).chain(&attachment.aliases);
         self.add_endpoint(NetworkEndpoint {
             network_id: attachment.network_id.clone(),
-            address: bare(&attachment.address),
+            address: strip_prefix_len(&attachment.address),
             node_id: attachment.node_id.clone(),
             serving: true,
             names: names.filter(|name| !name.is_empty() && !attachment.resting).cloned().collect(),

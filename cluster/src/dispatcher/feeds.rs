@@ -8,24 +8,24 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::Shared;
-use super::assignments::Sent;
-use super::debounce::Pacing;
+use super::assignments::SentAssignments;
+use super::debounce::Debouncer;
 use super::sessions::Session;
-use super::tables::{Common, Concerned, Directory, Tables};
+use super::tables::{AffectedNodes, ClusterSettings, Directory, Tables};
 use crate::api::{self, SessionMessage, SplicedAssignments};
 use crate::model::{Assignment, AssignmentKey, Batch, Change, Node, NodeId};
 
 /// What a node was sent is compared with what is now so often, though nothing concerns it.
-const REFRESH: Duration = Duration::from_secs(60);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// So many nodes get their complete set at once: it may be as large as a network, and everything else has to go on.
-pub(super) const COMPLETE_AT_ONCE: usize = 2;
+pub(super) const FULL_SYNCS_MAX: usize = 2;
 
 type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
 impl Shared {
     /// Runs `work` on the blocking pool; `None` if the runtime shuts down.
-    async fn aside<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        let done = self.surroundings.aside(work).await;
+    async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let done = self.surroundings.run_blocking(work).await;
         let failed = "cannot compute the assignments for the nodes";
         done.inspect_err(|error| tracing::error!(%error, "{failed}")).ok()
     }
@@ -34,15 +34,15 @@ impl Shared {
     pub(super) async fn follow_store(&self) {
         let mut watch = self.store.watch();
         let view = watch.borrow_and_update().clone();
-        let Some(mut directory) = self.aside(|| Directory::new(view)).await else { return };
+        let Some(mut directory) = self.run_blocking(|| Directory::new(view)).await else { return };
         self.tables.send_replace(Arc::new(directory.tables()));
-        self.sessions.wake(&Concerned::All);
-        let (clock, mut pacing) = (&self.surroundings.clock, Pacing::default());
+        self.sessions.wake(&AffectedNodes::All);
+        let (clock, mut pacing) = (&self.surroundings.clock, Debouncer::default());
         while watch.changed().await.is_ok() {
-            let wait = pacing.wait(&watch.borrow(), clock.instant());
+            let wait = pacing.delay(&watch.borrow(), clock.instant());
             clock.sleep(wait).await;
             let view = watch.borrow_and_update().clone();
-            let advanced = self.aside(move || {
+            let advanced = self.run_blocking(move || {
                 let concerned = directory.advance(view);
                 (directory, concerned)
             });
@@ -59,13 +59,13 @@ impl Shared {
         let mut tables = self.tables.subscribe();
         tokio::select! {
             reached = tables.wait_for(|tables| tables.view().version() >= version) => Some(reached.ok()?.clone()),
-            () = ended(session, sender) => None,
+            () = wait_for_stream_end(session, sender) => None,
         }
     }
 }
 
 /// Returns when the stream has ended, after sending the reason to any remaining reader.
-async fn ended<T>(session: &Session, sender: &Sender<T>) {
+async fn wait_for_stream_end<T>(session: &Session, sender: &Sender<T>) {
     tokio::select! {
         () = sender.closed() => {}
         () = session.ended.cancelled() => {
@@ -76,18 +76,18 @@ async fn ended<T>(session: &Session, sender: &Sender<T>) {
 }
 
 /// What was last sent to a node about itself and the swarm.
-struct Told {
+struct SessionSnapshot {
     /// In the store.
     object: Arc<Node>,
     node: api::Node,
-    common: Arc<Common>,
+    common: Arc<ClusterSettings>,
     /// It carries an encrypted overlay.
     encrypts: bool,
     /// A client is watching task resource usage.
     is_looked_at: bool,
 }
 
-impl Told {
+impl SessionSnapshot {
     fn new(tables: &Tables, object: &Arc<Node>, is_looked_at: bool) -> Self {
         let mut node = api::Node::from(Node::clone(object));
         // What changes with every registration is no news to the node itself.
@@ -101,13 +101,13 @@ impl Told {
     }
 
     /// Whether nothing of what it tells has been written since.
-    fn is_of(&self, tables: &Tables, object: &Arc<Node>, is_looked_at: bool) -> bool {
+    fn is_up_to_date(&self, tables: &Tables, object: &Arc<Node>, is_looked_at: bool) -> bool {
         Arc::ptr_eq(&self.object, object)
             && Arc::ptr_eq(&self.common, tables.common())
             && self.is_looked_at == is_looked_at
     }
 
-    fn tells_the_same(&self, other: &Self) -> bool {
+    fn has_same_content(&self, other: &Self) -> bool {
         self.node == other.node && Arc::ptr_eq(&self.common, &other.common) && self.is_looked_at == other.is_looked_at
     }
 
@@ -138,19 +138,19 @@ pub(super) async fn send_session(
     version: u64,
     sender: Sender<SessionMessage>,
 ) {
-    let (mut news, mut looks) = (session.news.subscribe(), shared.looks.watch());
-    let mut last: Option<Told> = None;
+    let (mut news, mut looks) = (session.news.subscribe(), shared.looks.watch_subscriber_count());
+    let mut last: Option<SessionSnapshot> = None;
     while let Some(tables) = shared.tables_at(version, session, &sender).await {
         let Some(node) = tables.view().nodes().get(node_id) else {
             shared.sessions.forget(node_id);
             // The reader may be gone already.
-            let _ = sender.send(Err(Status::not_found(crate::error::was_removed(node_id)))).await;
+            let _ = sender.send(Err(Status::not_found(crate::error::node_removed_message(node_id)))).await;
             return;
         };
         let is_looked_at = *looks.borrow_and_update() > 0;
-        if !last.as_ref().is_some_and(|last| last.is_of(&tables, node, is_looked_at)) {
-            let told = Told::new(&tables, node, is_looked_at);
-            let is_news = !last.as_ref().is_some_and(|last| last.tells_the_same(&told));
+        if !last.as_ref().is_some_and(|last| last.is_up_to_date(&tables, node, is_looked_at)) {
+            let told = SessionSnapshot::new(&tables, node, is_looked_at);
+            let is_news = !last.as_ref().is_some_and(|last| last.has_same_content(&told));
             if is_news && sender.send(Ok(told.message(session))).await.is_err() {
                 return;
             }
@@ -158,7 +158,7 @@ pub(super) async fn send_session(
         }
         // Cancel safe: both arms only wait.
         tokio::select! {
-            goes_on = next_news(&mut news, session, &sender) => if !goes_on { return },
+            goes_on = wait_for_update(&mut news, session, &sender) => if !goes_on { return },
             // The sender is in `shared`.
             _ = looks.changed() => {}
         }
@@ -174,7 +174,7 @@ pub(super) async fn send_assignments(
     sender: Sender<SplicedAssignments>,
 ) {
     let mut news = session.news.subscribe();
-    let mut sent = Sent::default();
+    let mut sent = SentAssignments::default();
     loop {
         let Some(tables) = shared.tables_at(version, &session, &sender).await else { return };
         let message = if sent.is_empty() {
@@ -183,7 +183,7 @@ pub(super) async fn send_assignments(
             // They may have changed meanwhile.
             let (tables, node_id) = (shared.tables.borrow().clone(), node_id.clone());
             let session = session.clone();
-            let complete = shared.aside(move || {
+            let complete = shared.run_blocking(move || {
                 let message = message(&mut sent, &tables, &node_id, &session);
                 (sent, message)
             });
@@ -203,22 +203,27 @@ pub(super) async fn send_assignments(
         }
         // Cancel safe: both arms only wait.
         tokio::select! {
-            goes_on = next_news(&mut news, &session, &sender) => if !goes_on { return },
-            () = shared.surroundings.clock.sleep(REFRESH) => sent.refresh(),
+            goes_on = wait_for_update(&mut news, &session, &sender) => if !goes_on { return },
+            () = shared.surroundings.clock.sleep(REFRESH_INTERVAL) => sent.refresh(),
         }
     }
 }
 
-fn message(sent: &mut Sent, tables: &Tables, node_id: &NodeId, session: &Session) -> Option<SplicedAssignments> {
+fn message(
+    sent: &mut SentAssignments,
+    tables: &Tables,
+    node_id: &NodeId,
+    session: &Session,
+) -> Option<SplicedAssignments> {
     let parcel = sent.advance(tables, node_id);
-    let part = parcel.as_ref().filter(|parcel| parcel.is_of_networks()).map(|_| sent.sequence);
-    session.progress.send_modify(|progress| progress.tell(tables.view().version(), part));
+    let part = parcel.as_ref().filter(|parcel| parcel.affects_networks()).map(|_| sent.sequence);
+    session.progress.send_modify(|progress| progress.record_sent(tables.view().version(), part));
     let parcel = parcel?;
-    trace(&parcel.batch);
+    trace_batch(&parcel.batch);
     Some(parcel.into())
 }
 
-fn trace(batch: &Batch) {
+fn trace_batch(batch: &Batch) {
     for change in &batch.changes {
         let (task, remove) = match change {
             Change::Put(Assignment::Task(task)) => (&task.id, false),
@@ -230,9 +235,13 @@ fn trace(batch: &Batch) {
 }
 
 /// Waits for something that concerns the node; false when the stream is over.
-async fn next_news<T>(news: &mut tokio::sync::watch::Receiver<()>, session: &Session, sender: &Sender<T>) -> bool {
+async fn wait_for_update<T>(
+    news: &mut tokio::sync::watch::Receiver<()>,
+    session: &Session,
+    sender: &Sender<T>,
+) -> bool {
     tokio::select! {
         changed = news.changed() => changed.is_ok(),
-        () = ended(session, sender) => false,
+        () = wait_for_stream_end(session, sender) => false,
     }
 }

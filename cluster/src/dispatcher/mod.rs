@@ -31,43 +31,43 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use tracing::Instrument;
 
-use self::debounce::Pacing;
+use self::debounce::Debouncer;
 use crate::api::{
     self, AppliedRequest, AppliedResponse, AssignmentsRequest, DrainedRequest, DrainedResponse, HeartbeatRequest,
     HeartbeatResponse, SessionMessage, SessionRequest, SignOffRequest, SignOffResponse, SplicedAssignments,
     TellUsageRequest, TellUsageResponse, UpdateTaskStatusRequest, UpdateTaskStatusResponse,
 };
-use crate::env::Surroundings;
+use crate::env::AgentEnv;
 use crate::model::{
     Cluster, HEARTBEAT_DEFAULT, NetworkReport, Node, NodeId, NodeState, SPEC_BYTES_MAX, TaskId, TaskStatus,
     is_data_path,
 };
 use crate::store::Store;
-use crate::streams::Streams;
+use crate::streams::StreamTasks;
 use crate::timing::Timing;
-use crate::transport::{Caller, Complaints, Line, Peer};
-use crate::usage::Looks;
-use drains::Progress;
+use crate::transport::{Caller, ConnectionLiveness, LogThrottle, Peer};
+use crate::usage::UsageHub;
+use drains::ApplyProgress;
 use nodes::{NodeChanges, set_state};
 use sessions::Sessions;
 use status::Reports;
 use tables::Tables;
 
 /// How often heartbeats are looked at, where nothing is due before.
-const TURN: Duration = Duration::from_secs(1);
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Status message of each node when most nodes miss their heartbeats at once.
-const ALL_SILENT: &str =
+const MASS_FAILURE_MESSAGE: &str =
     "heartbeat failure of more than half of the nodes at once: the manager may have lost its network";
 /// Status message of a manager whose agent has announced a restart. It is stored for the next leader, since the one
 /// that stops may be this leader.
-const RESTARTS: &str = "its agent stops to start again";
+const AGENT_RESTART_MESSAGE: &str = "its agent stops to start again";
 /// Messages on their way to a node; a slower reader holds up only its own stream.
 const STREAM_DEPTH: usize = 4;
 /// The level of the state from which on managers know what nodes report of their networks.
 const REPORTS_SINCE: u32 = 1;
 
 /// Finds out whether nodes are silent because this manager could not be called.
-pub(crate) type Excuse = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
+pub(crate) type UnreachabilityCheck = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// The service; cheap to clone.
 #[derive(Clone)]
@@ -77,66 +77,61 @@ pub(crate) struct Dispatcher {
 
 struct Shared {
     store: Arc<dyn Store>,
-    surroundings: Surroundings,
+    surroundings: AgentEnv,
     timing: Timing,
     stop: CancellationToken,
     sessions: Arc<Sessions>,
-    streams: Streams,
+    streams: StreamTasks,
     nodes: NodeChanges,
     reports: Reports,
     usages: usage::Usages,
     loads: usage::Loads,
-    looks: Looks,
+    looks: UsageHub,
     /// What the nodes are told, at the newest version that was worked out.
     tables: watch::Sender<Arc<Tables>>,
     complete_sets: Semaphore,
-    complaints: Complaints,
-    excuse: OnceLock<Excuse>,
+    complaints: LogThrottle,
+    excuse: OnceLock<UnreachabilityCheck>,
 }
 
 impl Dispatcher {
     /// A dispatcher over `store`, for as long as this manager leads (until `stop`).
-    pub(crate) fn new(
-        store: Arc<dyn Store>,
-        timing: Timing,
-        surroundings: Surroundings,
-        stop: CancellationToken,
-    ) -> Self {
+    pub(crate) fn new(store: Arc<dyn Store>, timing: Timing, surroundings: AgentEnv, stop: CancellationToken) -> Self {
         Self {
             shared: Arc::new(Shared {
                 store,
                 timing,
                 stop,
                 sessions: Arc::new(Sessions::new(surroundings.clone(), timing)),
-                streams: Streams::new(surroundings.clock.clone()),
-                complaints: Complaints::new(surroundings.clock.clone()),
+                streams: StreamTasks::new(surroundings.clock.clone()),
+                complaints: LogThrottle::new(surroundings.clock.clone()),
                 surroundings,
                 nodes: NodeChanges::new(),
                 reports: Reports::default(),
                 usages: usage::Usages::default(),
                 loads: usage::Loads::default(),
-                looks: Looks::default(),
+                looks: UsageHub::default(),
                 tables: watch::Sender::default(),
-                complete_sets: Semaphore::new(feeds::COMPLETE_AT_ONCE),
+                complete_sets: Semaphore::new(feeds::FULL_SYNCS_MAX),
                 excuse: OnceLock::new(),
             }),
         }
     }
 
     /// Sets the check that runs before any node is marked as down.
-    pub(crate) fn with_excuse(self, excuse: Excuse) -> Self {
+    pub(crate) fn with_unreachability_check(self, excuse: UnreachabilityCheck) -> Self {
         self.shared.excuse.get_or_init(|| excuse);
         self
     }
 
     /// Where task resource usage is published for watching clients.
-    pub(crate) fn looks(&self) -> Looks {
+    pub(crate) fn usage_watchers(&self) -> UsageHub {
         self.shared.looks.clone()
     }
 
     /// How busy the nodes are, in quarters of their processors.
     pub(crate) fn loads(&self) -> Arc<BTreeMap<NodeId, u32>> {
-        self.shared.loads.told()
+        self.shared.loads.snapshot()
     }
 
     /// Watches heartbeats and commits the nodes' reports until `stop`. `fallen` yields the previous leader once it is
@@ -145,10 +140,10 @@ impl Dispatcher {
     pub(crate) async fn run(&self, fallen: impl Future<Output = Option<NodeId>>) {
         let shared = &self.shared;
         let minding = async {
-            let restarting = shared.meet_nodes().await;
+            let restarting = shared.expect_known_nodes().await;
             let missing = async {
                 if let Some(node) = fallen.await.filter(|node| !restarting.contains(node)) {
-                    shared.sessions.miss(&node);
+                    shared.sessions.expire_now(&node);
                     shared.expire().await;
                 }
             };
@@ -157,11 +152,11 @@ impl Dispatcher {
         tokio::select! {
             () = shared.stop.cancelled() => {}
             () = minding => {}
-            () = shared.keep_turning() => {}
+            () = shared.run_stall_detector() => {}
             () = shared.nodes.commit_all(shared.store.as_ref()) => {}
             () = shared.commit_reports() => {}
             () = shared.follow_store() => {}
-            () = shared.follow_load() => {}
+            () = shared.run_autoscaler() => {}
         }
         shared.nodes.close();
         shared.streams.stop().await;
@@ -172,35 +167,35 @@ impl Shared {
     /// The time between two heartbeats of a node.
     fn period(&self) -> Duration {
         let set = self.store.view().cluster().map_or(HEARTBEAT_DEFAULT, |cluster| Cluster::heartbeat(cluster));
-        self.timing.stretch(set)
+        self.timing.scale_duration(set)
     }
 
     /// Another live node with the data path address that this one claims. A silent one may be the same host, which has
     /// rejoined.
-    fn other_at(&self, addr: &str, node: &NodeId) -> Option<Arc<Node>> {
+    fn other_node_at(&self, addr: &str, node: &NodeId) -> Option<Arc<Node>> {
         let view = self.store.view();
         let is_there = |other: &&Arc<Node>| {
             other.id != *node
                 && !other.is_down()
                 && other.data_path() == Some(addr)
-                && self.sessions.is_heard(&other.id)
+                && self.sessions.is_alive(&other.id)
         };
         view.nodes().values().find(is_there).cloned()
     }
 
     /// A new leader does not know which nodes are alive, so each has to register again. Returns the nodes whose agents
     /// are restarting.
-    async fn meet_nodes(&self) -> Vec<NodeId> {
+    async fn expect_known_nodes(&self) -> Vec<NodeId> {
         let view = self.store.view();
-        let restarting = view.nodes().values().filter(|node| node.status.message == RESTARTS);
+        let restarting = view.nodes().values().filter(|node| node.status.message == AGENT_RESTART_MESSAGE);
         let restarting = restarting.map(|node| node.id.clone()).collect();
-        let alive = |node: &&Arc<Node>| !node.is_down() && node.has_come();
+        let alive = |node: &&Arc<Node>| !node.is_down() && node.has_registered();
         let ids: Vec<NodeId> = view.nodes().values().filter(alive).map(|node| node.id.clone()).collect();
         self.sessions.expect(ids.iter(), self.period());
         let now_ns = self.surroundings.clock.now_ns();
         let sessions = self.sessions.clone();
-        let doubted = self.nodes.make(ids, move |node| {
-            if !sessions.is_present(&node.id) && node.status.state == NodeState::Ready {
+        let doubted = self.nodes.apply(ids, move |node| {
+            if !sessions.has_session(&node.id) && node.status.state == NodeState::Ready {
                 set_state(node, NodeState::Unknown, "the swarm has a new leader: waiting for the node", now_ns);
             }
         });
@@ -212,10 +207,10 @@ impl Shared {
 
     /// Separate from [`Shared::watch_heartbeats`], which waits for its commits: a slow disk must not be mistaken for a
     /// stalled process.
-    async fn keep_turning(&self) {
+    async fn run_stall_detector(&self) {
         loop {
-            self.sessions.turn();
-            self.surroundings.clock.sleep(TURN).await;
+            self.sessions.tick();
+            self.surroundings.clock.sleep(TICK_INTERVAL).await;
         }
     }
 
@@ -223,7 +218,11 @@ impl Shared {
         let clock = self.surroundings.clock.as_ref();
         loop {
             let next = self.expire().await;
-            clock.sleep(next.map_or(TURN, |at| at.saturating_duration_since(clock.instant()).min(TURN))).await;
+            clock
+                .sleep(
+                    next.map_or(TICK_INTERVAL, |at| at.saturating_duration_since(clock.instant()).min(TICK_INTERVAL)),
+                )
+                .await;
         }
     }
 
@@ -232,16 +231,16 @@ impl Shared {
         let managers = self.store.view().nodes().values().filter(|node| node.manager_status.is_some()).count();
         let expired = self.sessions.expire(self.period(), managers > 2);
         if !expired.doubted.is_empty() {
-            self.doubt(&expired.doubted).await;
+            self.mark_unknown(&expired.doubted).await;
         }
         if !expired.given_up.is_empty() {
-            self.give_up(&expired.given_up).await;
+            self.mark_down(&expired.given_up).await;
         }
         expired.next
     }
 
     /// Marks nodes as of unknown state: they get no new tasks, and keep those that they have.
-    async fn doubt(&self, silent: &[NodeId]) {
+    async fn mark_unknown(&self, silent: &[NodeId]) {
         tracing::warn!(
             silent = silent.len(),
             "more than half of the nodes give no sign of life: this manager's own network may be the reason, so they are \
@@ -249,9 +248,9 @@ impl Shared {
         );
         let now_ns = self.surroundings.clock.now_ns();
         let sessions = self.sessions.clone();
-        let doubted = self.nodes.make(silent.to_vec(), move |node| {
-            if sessions.is_doubted(&node.id) {
-                set_state(node, NodeState::Unknown, ALL_SILENT, now_ns);
+        let doubted = self.nodes.apply(silent.to_vec(), move |node| {
+            if sessions.is_suspected(&node.id) {
+                set_state(node, NodeState::Unknown, MASS_FAILURE_MESSAGE, now_ns);
             }
         });
         if let Err(error) = doubted.await {
@@ -260,7 +259,7 @@ impl Shared {
     }
 
     /// Marks nodes as down, except those that register meanwhile.
-    async fn give_up(&self, expired: &[NodeId]) {
+    async fn mark_down(&self, expired: &[NodeId]) {
         if let Some(excuse) = self.excuse.get()
             && excuse().await
         {
@@ -269,8 +268,8 @@ impl Shared {
         }
         let now_ns = self.surroundings.clock.now_ns();
         let sessions = self.sessions.clone();
-        let changed = self.nodes.make(expired.to_vec(), move |node| {
-            if !sessions.is_present(&node.id) {
+        let changed = self.nodes.apply(expired.to_vec(), move |node| {
+            if !sessions.has_session(&node.id) {
                 set_state(node, NodeState::Down, "heartbeat failure", now_ns);
             }
         });
@@ -294,18 +293,23 @@ impl Shared {
 
     /// Records that a node in session is alive, with its network and disk reports. Failing to store the reports is
     /// tolerated: a full disk must not end a session that tasks may depend on.
-    async fn note(&self, id: &NodeId, network_report: Option<NetworkReport>, message: String) -> Result<(), Status> {
+    async fn record_heartbeat(
+        &self,
+        id: &NodeId,
+        network_report: Option<NetworkReport>,
+        message: String,
+    ) -> Result<(), Status> {
         let view = self.store.view();
         let Some(node) = view.nodes().get(id) else { return Ok(()) };
         let is_doubted = node.status.state != NodeState::Ready;
-        let network_report = network_report.filter(has_room);
+        let network_report = network_report.filter(fits_size_limit);
         // Before every manager knows such reports, none is stored.
         let news = network_report.filter(|report| self.store.level() >= REPORTS_SINCE && !node.has_reported(report));
         if !is_doubted && news.is_none() && node.has_message_like(&message) {
             return Ok(());
         }
         let now_ns = self.surroundings.clock.now_ns();
-        let changed = self.nodes.make(vec![id.clone()], move |node| {
+        let changed = self.nodes.apply(vec![id.clone()], move |node| {
             // A registration that found the node Ready wrote nothing, and so did not stop a new leader's doubt that
             // was on its way.
             set_state(node, NodeState::Ready, &message, now_ns);
@@ -324,14 +328,15 @@ impl Shared {
     }
 
     /// Notes that a manager's agent stops to start again, if another may lead meanwhile. The agent does not wait for it.
-    async fn note_restart(&self, id: &NodeId) {
+    async fn record_agent_restart(&self, id: &NodeId) {
         let view = self.store.view();
         let is_other_manager = |node: &Arc<Node>| node.id != *id && node.manager_status.is_some();
         let is_manager = view.nodes().get(id).is_some_and(|node| node.manager_status.is_some());
         if !is_manager || !view.nodes().values().any(is_other_manager) {
             return;
         }
-        let noted = self.nodes.make(vec![id.clone()], |node| RESTARTS.clone_into(&mut node.status.message));
+        let noted =
+            self.nodes.apply(vec![id.clone()], |node| AGENT_RESTART_MESSAGE.clone_into(&mut node.status.message));
         if let Err(error) = noted.await {
             tracing::debug!(node.id = %id, error = crate::error::chain(&error), "cannot record the agent restart; a new \
                          leader will not wait for the node");
@@ -339,10 +344,10 @@ impl Shared {
     }
 
     async fn commit_reports(&self) {
-        let (clock, mut pacing) = (&self.surroundings.clock, Pacing::default());
+        let (clock, mut pacing) = (&self.surroundings.clock, Debouncer::default());
         loop {
             self.reports.arrived.notified().await;
-            let wait = pacing.wait_for_nodes(&self.store.view(), clock.instant());
+            let wait = pacing.delay_for_reports(&self.store.view(), clock.instant());
             clock.sleep(wait).await;
             self.reports.flush(self.store.as_ref(), self.surroundings.clock.as_ref()).await;
         }
@@ -352,7 +357,7 @@ impl Shared {
     ///
     /// # Errors
     /// If one of the tasks is another node's.
-    fn own_reports(
+    fn validate_reports(
         &self,
         node: &NodeId,
         updates: impl Iterator<Item = (TaskId, Option<TaskStatus>)>,
@@ -364,7 +369,7 @@ impl Shared {
             tracing::debug_span!("task", task.id = %id)
                 .in_scope(|| tracing::debug!(node.id = %node, ?state, "its node reports"));
             match view.tasks().get(&id) {
-                Some(task) if task.node_id != *node => return Err(self.refuse_other(node, id.as_str())),
+                Some(task) if task.node_id != *node => return Err(self.reject_foreign_task(node, id.as_str())),
                 Some(_) => reports.extend(status.map(|status| (id, status))),
                 None => {}
             }
@@ -373,9 +378,9 @@ impl Shared {
     }
 
     /// The error for a node that reports on another node's task. Also logged, since the node may be compromised.
-    fn refuse_other(&self, node: &NodeId, task: &str) -> Status {
+    fn reject_foreign_task(&self, node: &NodeId, task: &str) -> Status {
         let reason = format!("task {task} is not assigned to node {node}");
-        if let Some(unsaid) = self.complaints.unsaid(None, node.as_str()) {
+        if let Some(unsaid) = self.complaints.should_log(None, node.as_str()) {
             tracing::warn!(node.id = %node, reason, unsaid, "refused what a node reports");
         }
         Status::permission_denied(reason)
@@ -383,14 +388,14 @@ impl Shared {
 }
 
 /// Whether a node's message is small enough for every manager to store, and to write with each change of the node.
-fn has_room(told: &impl Message) -> bool {
+fn fits_size_limit(told: &impl Message) -> bool {
     told.encoded_len() as u64 <= SPEC_BYTES_MAX
 }
 
 /// An oversized report is stripped, but its state counts: if rejected, it would be resent and block the node's other
 /// reports.
-fn bounded(report: api::TaskStatus) -> TaskStatus {
-    if has_room(&report) {
+fn truncate_status(report: api::TaskStatus) -> TaskStatus {
+    if fits_size_limit(&report) {
         return report.into();
     }
     let err = format!("the status reported by its node exceeds {SPEC_BYTES_MAX} bytes");
@@ -403,7 +408,7 @@ fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
 }
 
 /// The node's own connection; an unknown one if a manager relays the call.
-fn own_line<T>(request: &Request<T>, caller: &Caller) -> Line {
+fn direct_connection<T>(request: &Request<T>, caller: &Caller) -> ConnectionLiveness {
     let peer = request.extensions().get::<Peer>();
     let own = peer.filter(|peer| peer.caller.as_ref().is_some_and(|it| it.node_id == caller.node_id));
     own.map(|peer| peer.line.clone()).unwrap_or_default()
@@ -418,9 +423,9 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
 
     async fn session(&self, request: Request<SessionRequest>) -> Result<Response<Self::SessionStream>, Status> {
         let caller = caller(&request)?;
-        let line = own_line(&request, &caller);
+        let line = direct_connection(&request, &caller);
         let request = request.into_inner();
-        if !has_room(&request) {
+        if !fits_size_limit(&request) {
             let words = format!("a node's description may have {SPEC_BYTES_MAX} bytes at most: give it fewer labels");
             return Err(Status::invalid_argument(words));
         }
@@ -430,12 +435,12 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         }
         let store = self.shared.store.as_ref();
         if !store.view().nodes().contains_key(&caller.node_id) {
-            return Err(Status::not_found(crate::error::was_removed(&caller.node_id)));
+            return Err(Status::not_found(crate::error::node_removed_message(&caller.node_id)));
         }
-        self.shared.refuse_copy(&caller).await?;
+        self.shared.reject_duplicate_node(&caller).await?;
         let cluster_version = store.view().cluster().map_or(0, |cluster| cluster.meta.version);
-        self.shared.sessions.count_since(&caller.node_id, cluster_version);
-        if let Some(other) = self.shared.other_at(&request.data_path_addr, &caller.node_id) {
+        self.shared.sessions.reset_rate_limit_on_change(&caller.node_id, cluster_version);
+        if let Some(other) = self.shared.other_node_at(&request.data_path_addr, &caller.node_id) {
             return Err(Status::already_exists(format!(
                 "address {} is that of node {} ({}), and packets for one of the two would reach the other: join with another \
                  --data-path-addr",
@@ -444,19 +449,19 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
                 other.id
             )));
         }
-        let progress = Progress::new(request.acknowledges);
+        let progress = ApplyProgress::new(request.acknowledges);
         let (period, level) = (self.shared.period(), store.level());
         let session =
             self.shared.sessions.register(&caller.node_id, &self.shared.stop, period, progress, level, line)?;
         let now_ns = self.shared.surroundings.clock.now_ns();
         let addr = caller.addr;
-        self.shared.sessions.came_from(&caller.node_id, addr.map(|addr| addr.ip().to_canonical()));
+        self.shared.sessions.set_source_address(&caller.node_id, addr.map(|addr| addr.ip().to_canonical()));
         let view = store.view();
-        let registered = self.shared.nodes.make(vec![caller.node_id.clone()], move |node| {
+        let registered = self.shared.nodes.apply(vec![caller.node_id.clone()], move |node| {
             let is_first = node.description.is_none();
-            set_state(node, NodeState::Ready, &Node::message_of(&request.disk_trouble), now_ns);
+            set_state(node, NodeState::Ready, &Node::disk_error_message(&request.disk_trouble), now_ns);
             if let Some(addr) = addr {
-                node.status.addr = node.shown_address(addr.ip().to_canonical()).to_string();
+                node.status.addr = node.display_address(addr.ip().to_canonical()).to_string();
             }
             if request.description.is_some() {
                 node.description.clone_from(&request.description);
@@ -469,7 +474,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             }
             // A machine that joins again keeps its labels.
             let former = is_first
-                .then(|| view.former_entries(&node.id, node.hostname(), &node.status.addr))
+                .then(|| view.previous_node_entries(&node.id, node.hostname(), &node.status.addr))
                 .into_iter()
                 .flatten();
             let labels = former.max_by_key(|it| it.meta.created_at_ns).map(|it| it.spec.annotations.labels.clone());
@@ -486,8 +491,8 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let sending = async move {
             feeds::send_session(&shared, &caller.node_id, &session, version, sender).await;
             if !session.ended.is_cancelled() {
-                let patience = shared.timing.return_of_node();
-                shared.sessions.lose(&caller.node_id, &session.id, patience);
+                let patience = shared.timing.node_reconnect_timeout();
+                shared.sessions.mark_disconnected(&caller.node_id, &session.id, patience);
             }
         };
         self.shared.streams.spawn(sending.instrument(span));
@@ -506,7 +511,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             disk_trouble,
             restart_pending,
         } = request.into_inner();
-        let session = self.shared.sessions.beat(&caller.node_id, &session_id, returns, period)?;
+        let session = self.shared.sessions.heartbeat(&caller.node_id, &session_id, returns, period)?;
         let store = self.shared.store.as_ref();
         if store.level() > session.level && !returns {
             // What had to be left out of its registration can be stored now.
@@ -515,16 +520,16 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             ));
         }
         let view = store.view();
-        self.shared.usages.tell(&view, &caller.node_id, usage);
-        self.shared.loads.tell(&view, &caller.node_id, busy_quarters);
-        let measured_tasks = usage::measured(&view, &caller.node_id);
+        self.shared.usages.record(&view, &caller.node_id, usage);
+        self.shared.loads.record(&view, &caller.node_id, busy_quarters);
+        let measured_tasks = usage::measured_tasks(&view, &caller.node_id);
         let message = match restart_pending && disk_trouble.is_empty() {
             true => Node::RESTART_PENDING.to_owned(),
-            false => Node::message_of(&disk_trouble),
+            false => Node::disk_error_message(&disk_trouble),
         };
-        self.shared.note(&caller.node_id, network_report, message).await?;
+        self.shared.record_heartbeat(&caller.node_id, network_report, message).await?;
         if returns {
-            self.shared.note_restart(&caller.node_id).await;
+            self.shared.record_agent_restart(&caller.node_id).await;
         }
         // Spread over time, or all nodes would call at once after a change of the leader.
         let next = period.mul_f64(self.shared.surroundings.chance.within(0.9..1.1));
@@ -553,10 +558,10 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let request = request.into_inner();
         self.shared.sessions.get(&caller.node_id, &request.session_id)?;
         let updates = request.updates.into_iter().map(|update| {
-            let status = update.status.map(bounded);
+            let status = update.status.map(truncate_status);
             (TaskId::from(update.task_id), status)
         });
-        let reports = self.shared.own_reports(&caller.node_id, updates)?;
+        let reports = self.shared.validate_reports(&caller.node_id, updates)?;
         if !reports.is_empty() {
             let committed = self.shared.reports.add(reports);
             let not_leading = || Status::unavailable("this manager no longer leads");
@@ -573,7 +578,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let AppliedRequest { session_id, set } = request.into_inner();
         let session = self.shared.sessions.get(&caller.node_id, &session_id)?;
         let number = set.parse().map_err(|_| Status::invalid_argument(format!("{set:?} is no set of assignments")))?;
-        session.progress.send_modify(|progress| progress.applied(number));
+        session.progress.send_modify(|progress| progress.record_applied(number));
         Ok(Response::new(AppliedResponse {}))
     }
 
@@ -583,7 +588,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         self.shared.sessions.get(&caller.node_id, &session_id)?;
         let unsure = match self.shared.store.view().tasks().get(task_id.as_str()) {
             Some(task) if task.node_id != caller.node_id => {
-                return Err(self.shared.refuse_other(&caller.node_id, &task_id));
+                return Err(self.shared.reject_foreign_task(&caller.node_id, &task_id));
             }
             Some(task) => self.shared.drained(task).await,
             None => false,
@@ -595,7 +600,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let caller = caller(&request)?;
         let TellUsageRequest { session_id, usage } = request.into_inner();
         self.shared.sessions.get(&caller.node_id, &session_id)?;
-        self.shared.looks.tell(&self.shared.store.view(), &caller.node_id, usage);
+        self.shared.looks.report(&self.shared.store.view(), &caller.node_id, usage);
         Ok(Response::new(TellUsageResponse {}))
     }
 
@@ -603,8 +608,8 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let caller = caller(&request)?;
         self.shared.sessions.forget(&caller.node_id);
         let now_ns = self.shared.surroundings.clock.now_ns();
-        let changed = self.shared.nodes.make(vec![caller.node_id.clone()], move |node| {
-            set_state(node, NodeState::Down, Node::LEFT, now_ns);
+        let changed = self.shared.nodes.apply(vec![caller.node_id.clone()], move |node| {
+            set_state(node, NodeState::Down, Node::LEFT_MESSAGE, now_ns);
         });
         changed.await.map_err(|error| Status::unavailable(error.to_string()))?;
         tracing::info!(node.id = %caller.node_id, "node left");
@@ -621,7 +626,7 @@ mod tests {
     #[test]
     fn on_slow_machines_heartbeats_have_more_time() {
         let (store, stop) = (Arc::new(MemoryStore::new()), CancellationToken::new());
-        let dispatcher = Dispatcher::new(store, Timing::scaled(4.0), Surroundings::system(), stop);
+        let dispatcher = Dispatcher::new(store, Timing::scaled(4.0), AgentEnv::system(), stop);
         assert_eq!(dispatcher.shared.period(), HEARTBEAT_DEFAULT * 4);
     }
 
@@ -630,17 +635,17 @@ mod tests {
         let (store, stop) = (Arc::new(MemoryStore::new()), CancellationToken::new());
         let task = Task { id: "t".into(), node_id: "other".into(), ..Task::default() };
         store.propose(vec![create(task)]).await.unwrap();
-        let shared = Dispatcher::new(store, Timing::default(), Surroundings::system(), stop).shared;
-        let refused = shared.own_reports(&"n".into(), [("t".into(), None)].into_iter()).unwrap_err();
+        let shared = Dispatcher::new(store, Timing::default(), AgentEnv::system(), stop).shared;
+        let refused = shared.validate_reports(&"n".into(), [("t".into(), None)].into_iter()).unwrap_err();
         assert_eq!(refused.message(), "task t is not assigned to node n");
-        assert_eq!(shared.complaints.unsaid(None, "n"), None, "it was told");
+        assert_eq!(shared.complaints.should_log(None, "n"), None, "it was told");
     }
 
     #[test]
     fn of_a_report_that_is_too_large_the_state_is_kept() {
         let failed = |err: String| TaskStatus { state: crate::model::TaskState::Failed, err, ..TaskStatus::default() };
-        assert_eq!(bounded(failed("why".into()).into()), failed("why".into()));
-        let kept = bounded(failed("x".repeat(1 << 20)).into());
+        assert_eq!(truncate_status(failed("why".into()).into()), failed("why".into()));
+        let kept = truncate_status(failed("x".repeat(1 << 20)).into());
         assert_eq!(kept, failed("the status reported by its node exceeds 524288 bytes".into()));
     }
 }

@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, oneshot};
 
 use crate::model::{Node, NodeId, NodeState};
-use crate::store::{ProposeError, Store, TRANSACTION_ACTIONS_MAX, packed, update};
+use crate::store::{ProposeError, Store, TRANSACTION_ACTIONS_MAX, batch_units, update};
 
 type Change = Box<dyn Fn(&mut Node) + Send + Sync>;
 
@@ -24,7 +24,7 @@ pub(super) struct NodeChanges {
     arrived: Notify,
 }
 
-fn no_longer() -> ProposeError {
+fn not_leader_error() -> ProposeError {
     ProposeError::NotLeader { leader: None }
 }
 
@@ -42,15 +42,15 @@ impl NodeChanges {
     ///
     /// # Errors
     /// If this manager cannot commit now.
-    pub(super) async fn make(
+    pub(super) async fn apply(
         &self,
         nodes: Vec<NodeId>,
         change: impl Fn(&mut Node) + Send + Sync + 'static,
     ) -> Result<(), ProposeError> {
         let (answer, committed) = oneshot::channel();
-        self.lock().as_mut().ok_or_else(no_longer)?.push(Request { nodes, change: Box::new(change), answer });
+        self.lock().as_mut().ok_or_else(not_leader_error)?.push(Request { nodes, change: Box::new(change), answer });
         self.arrived.notify_one();
-        committed.await.unwrap_or_else(|_| Err(no_longer()))
+        committed.await.unwrap_or_else(|_| Err(not_leader_error()))
     }
 
     /// Commits what comes, for as long as it is polled.
@@ -93,7 +93,7 @@ async fn commit(store: &dyn Store, requests: &[Request]) -> BTreeMap<NodeId, Pro
         });
         let (ids, changed): (Vec<&NodeId>, Vec<Node>) = changed.unzip();
         let units = changed.into_iter().map(|node| vec![update(node)]);
-        let Some(part) = packed(units, TRANSACTION_ACTIONS_MAX).into_iter().next() else { return refused };
+        let Some(part) = batch_units(units, TRANSACTION_ACTIONS_MAX).into_iter().next() else { return refused };
         let ids = ids.into_iter().take(part.units);
         match store.propose(part.actions).await {
             Ok(_) => ids.for_each(|id| _ = left.remove(id)),
@@ -138,7 +138,7 @@ mod tests {
         }
         let before = store.view().version();
         let changes = NodeChanges::new();
-        let register = |id: &NodeId| changes.make(vec![id.clone()], |node| set_state(node, NodeState::Ready, "", 7));
+        let register = |id: &NodeId| changes.apply(vec![id.clone()], |node| set_state(node, NodeState::Ready, "", 7));
         let registered = join_all(ids.iter().map(register));
         tokio::select! {
             () = changes.commit_all(&store) => {}

@@ -9,29 +9,29 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::drains::Progress;
-use super::tables::Concerned;
-use crate::env::Surroundings;
+use super::drains::ApplyProgress;
+use super::tables::AffectedNodes;
+use crate::env::AgentEnv;
 use crate::model::NodeId;
 use crate::timing::Timing;
-use crate::transport::Line;
+use crate::transport::ConnectionLiveness;
 
 /// So many missed periods make a node DOWN.
-const MISSED: u32 = 3;
+const MISSED_HEARTBEATS_MAX: u32 = 3;
 /// So many after a change of the leader.
 const MISSED_BY_NEW_LEADER: u32 = 6;
 /// Up to half of all nodes, and always one, may be declared dead at once. If more are silent, this manager's own
 /// network may be at fault: nodes are then marked down only after as long as a new leader would wait, at most one in
 /// this many at a time.
-const STEPS: usize = 10;
+const MASS_FAILURE_STEPS: usize = 10;
 /// In small swarms this many nodes may fail together, given evidence that this manager's own network works.
-const TOGETHER: usize = 4;
+const SMALL_FAILURE_MAX: usize = 4;
 /// A gap this long between one-second ticks means that this process or its host was suspended.
-const STOPPED: Duration = Duration::from_secs(4);
+const STALL_THRESHOLD: Duration = Duration::from_secs(4);
 /// After a gap this long between ticks, reconnecting nodes may have been unable to register.
-const LATE: Duration = Duration::from_millis(1250);
+const LATE_TICK_THRESHOLD: Duration = Duration::from_millis(1250);
 /// Registrations of one node within [`RATE_WINDOW`].
-const RATE: usize = 3;
+const REGISTRATIONS_MAX: usize = 3;
 const RATE_WINDOW: Duration = Duration::from_secs(8);
 
 /// A node's session.
@@ -44,7 +44,7 @@ pub(super) struct Session {
     /// Signals them that there is something new for the node.
     pub news: watch::Sender<()>,
     /// What it has applied of what it was told.
-    pub progress: watch::Sender<Progress>,
+    pub progress: watch::Sender<ApplyProgress>,
     /// How new the parts of the state could be that its registration wrote.
     pub level: u32,
 }
@@ -58,7 +58,7 @@ impl Session {
 
 /// When a node was last heard from, and the heartbeat period that it was given.
 #[derive(Debug, Clone, Copy)]
-struct Sign {
+struct LastHeartbeat {
     at: Instant,
     /// Between two heartbeats.
     period: Duration,
@@ -66,14 +66,14 @@ struct Sign {
     missed: u32,
 }
 
-impl Sign {
+impl LastHeartbeat {
     /// Until when the node is believed to be alive.
     fn expires(self) -> Instant {
         self.at + self.period * self.missed
     }
 
     /// The same where it is one of many that are silent.
-    fn expires_among_many(self) -> Instant {
+    fn mass_failure_deadline(self) -> Instant {
         self.at + self.period * MISSED_BY_NEW_LEADER
     }
 
@@ -87,11 +87,11 @@ impl Sign {
 struct Entry {
     session: Option<Session>,
     /// `None` if no heartbeat is expected.
-    sign: Option<Sign>,
+    sign: Option<LastHeartbeat>,
     /// Its connection broke: it is believed to be alive until then.
     lost: Option<Instant>,
     /// The connection by which it came. If it was closed, its agent has ended, and its machine was reached until then.
-    line: Line,
+    line: ConnectionLiveness,
     /// From where it has registered. The store knows that later, or never.
     from: Option<IpAddr>,
     /// Since when its time is over, and it is not given up, as too many others are silent.
@@ -107,33 +107,33 @@ struct Entry {
 
 impl Entry {
     /// Whether it is there, waited for, or was given up just now.
-    fn counts(&self) -> bool {
+    fn is_tracked(&self) -> bool {
         self.session.is_some() || self.sign.is_some() || self.given_up.is_some()
     }
 
     /// Until when it is presumed alive; `None` if it is not, or no heartbeat is expected.
-    fn due(&self) -> Option<Instant> {
-        [self.sign.map(Sign::expires), self.lost].into_iter().flatten().min()
+    fn deadline(&self) -> Option<Instant> {
+        [self.sign.map(LastHeartbeat::expires), self.lost].into_iter().flatten().min()
     }
 
     /// `quiet`: a connection that works has not been so for this long.
     fn is_silent(&self, now: Instant, quiet: Duration) -> bool {
-        let heard = || self.line.last_heard().filter(|_| self.session.is_some());
+        let heard = || self.line.last_activity().filter(|_| self.session.is_some());
         let is_quiet = || heard().is_some_and(|last| now.saturating_duration_since(last) > quiet);
         self.lost.is_some() || self.given_up.is_some() || self.sign.is_some_and(|sign| sign.is_late(now)) || is_quiet()
     }
 
-    fn heard(&mut self, now: Instant, period: Duration) {
-        self.sign = Some(Sign { at: now, period, missed: MISSED });
+    fn record_heartbeat(&mut self, now: Instant, period: Duration) {
+        self.sign = Some(LastHeartbeat { at: now, period, missed: MISSED_HEARTBEATS_MAX });
         (self.lost, self.doubted, self.given_up) = (None, None, None);
     }
 
-    fn wait_again(&mut self, now: Instant, period: Duration) {
-        self.sign = Some(Sign { at: now, period, missed: MISSED });
+    fn restart_timeout(&mut self, now: Instant, period: Duration) {
+        self.sign = Some(LastHeartbeat { at: now, period, missed: MISSED_HEARTBEATS_MAX });
         (self.lost, self.doubted) = (None, None);
     }
 
-    fn give_up(&mut self, now: Instant) {
+    fn mark_down(&mut self, now: Instant) {
         (self.sign, self.lost, self.doubted, self.given_up) = (None, None, None, Some(now));
         if let Some(session) = self.session.take() {
             session.ended.cancel();
@@ -155,9 +155,9 @@ struct Silence {
 
 impl Silence {
     /// Whether it is the nodes that are gone, and not this manager's own network.
-    fn is_theirs(self) -> bool {
+    fn is_node_failure(self) -> bool {
         let half = (self.known / 2).max(1);
-        self.silent <= half || self.silent <= TOGETHER && (self.vanished <= half || self.managers_answer)
+        self.silent <= half || self.silent <= SMALL_FAILURE_MAX && (self.vanished <= half || self.managers_answer)
     }
 }
 
@@ -175,19 +175,19 @@ pub(super) struct Expired {
 /// All sessions.
 #[derive(Debug)]
 pub(super) struct Sessions {
-    surroundings: Surroundings,
+    surroundings: AgentEnv,
     timing: Timing,
     nodes: Mutex<BTreeMap<NodeId, Entry>>,
     turned: Mutex<Instant>,
 }
 
-fn invalid() -> Status {
+fn invalid_session() -> Status {
     Status::failed_precondition("invalid session: register again")
 }
 
 impl Sessions {
     /// None yet.
-    pub(super) fn new(surroundings: Surroundings, timing: Timing) -> Self {
+    pub(super) fn new(surroundings: AgentEnv, timing: Timing) -> Self {
         let turned = Mutex::new(surroundings.clock.instant());
         Self { surroundings, timing, nodes: Mutex::default(), turned }
     }
@@ -197,8 +197,8 @@ impl Sessions {
     }
 
     /// A connection that works is not without a byte for this long: each end asks for a sign of life after half of it.
-    fn quiet(&self) -> Duration {
-        self.timing.quiet() * 2
+    fn idle_timeout(&self) -> Duration {
+        self.timing.keepalive_interval() * 2
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut BTreeMap<NodeId, Entry>) -> T) -> T {
@@ -214,9 +214,9 @@ impl Sessions {
         node: &NodeId,
         stop: &CancellationToken,
         period: Duration,
-        progress: Progress,
+        progress: ApplyProgress,
         level: u32,
-        line: Line,
+        line: ConnectionLiveness,
     ) -> Result<Session, Status> {
         let now = self.now();
         self.with(|nodes| {
@@ -225,7 +225,7 @@ impl Sessions {
             while entry.registrations.front().is_some_and(|at| now.duration_since(*at) > RATE_WINDOW) {
                 entry.registrations.pop_front();
             }
-            if entry.registrations.len() >= RATE {
+            if entry.registrations.len() >= REGISTRATIONS_MAX {
                 return Err(Status::resource_exhausted(
                     "too many registrations: wait a few seconds; if this goes on, look for a copy of this machine",
                 ));
@@ -243,14 +243,14 @@ impl Sessions {
             };
             entry.session = Some(session.clone());
             entry.line = line;
-            entry.heard(now, period);
+            entry.record_heartbeat(now, period);
             Ok(session)
         })
     }
 
     /// The node's registrations before this version of the cluster object do not count against the next: each step to another root
     /// has it register again, and waits for that.
-    pub(super) fn count_since(&self, node: &NodeId, cluster_version: u64) {
+    pub(super) fn reset_rate_limit_on_change(&self, node: &NodeId, cluster_version: u64) {
         self.with(|nodes| {
             let entry = nodes.entry(node.clone()).or_default();
             if std::mem::replace(&mut entry.cluster_version, cluster_version) != cluster_version {
@@ -264,11 +264,13 @@ impl Sessions {
     /// # Errors
     /// If it does not: the node has to register again.
     pub(super) fn get(&self, node: &NodeId, id: &str) -> Result<Session, Status> {
-        self.with(|nodes| nodes.get(node).and_then(|e| e.session.clone())).filter(|s| s.id == id).ok_or_else(invalid)
+        self.with(|nodes| nodes.get(node).and_then(|e| e.session.clone()))
+            .filter(|s| s.id == id)
+            .ok_or_else(invalid_session)
     }
 
     /// The node's session, if it is in one.
-    pub(super) fn of(&self, node: &NodeId) -> Option<Session> {
+    pub(super) fn session_of(&self, node: &NodeId) -> Option<Session> {
         self.with(|nodes| nodes.get(node).and_then(|entry| entry.session.clone()))
     }
 
@@ -276,7 +278,7 @@ impl Sessions {
     ///
     /// # Errors
     /// If the session is not the node's: it has to register again.
-    pub(super) fn beat(
+    pub(super) fn heartbeat(
         &self,
         node: &NodeId,
         session: &str,
@@ -284,16 +286,16 @@ impl Sessions {
         period: Duration,
     ) -> Result<Session, Status> {
         self.with(|nodes| {
-            let entry = nodes.get_mut(node).ok_or_else(invalid)?;
-            let session = entry.session.clone().filter(|s| s.id == session).ok_or_else(invalid)?;
-            entry.heard(self.now(), period);
+            let entry = nodes.get_mut(node).ok_or_else(invalid_session)?;
+            let session = entry.session.clone().filter(|s| s.id == session).ok_or_else(invalid_session)?;
+            entry.record_heartbeat(self.now(), period);
             entry.returns = returns;
             Ok(session)
         })
     }
 
     /// The node's connection broke, or was closed by it: it has `patience` to register again.
-    pub(super) fn lose(&self, node: &NodeId, session: &str, patience: Duration) {
+    pub(super) fn mark_disconnected(&self, node: &NodeId, session: &str, patience: Duration) {
         let until = self.now() + patience;
         self.with(|nodes| {
             if let Some(entry) = nodes.get_mut(node)
@@ -307,7 +309,7 @@ impl Sessions {
 
     /// Gives nodes that are not yet in session with a new leader time to come.
     pub(super) fn expect<'a>(&self, ids: impl Iterator<Item = &'a NodeId>, period: Duration) {
-        let sign = Some(Sign { at: self.now(), period, missed: MISSED_BY_NEW_LEADER });
+        let sign = Some(LastHeartbeat { at: self.now(), period, missed: MISSED_BY_NEW_LEADER });
         self.with(|nodes| {
             for id in ids {
                 let entry = nodes.entry(id.clone()).or_default();
@@ -319,7 +321,7 @@ impl Sessions {
     }
 
     /// A node that is expected has had its time, unless it has come.
-    pub(super) fn miss(&self, node: &NodeId) {
+    pub(super) fn expire_now(&self, node: &NodeId) {
         let now = self.now();
         self.with(|nodes| {
             if let Some(entry) = nodes.get_mut(node).filter(|entry| entry.session.is_none() && entry.sign.is_some()) {
@@ -330,16 +332,16 @@ impl Sessions {
 
     /// Must be called every second. A longer gap means that this process stalled, not the nodes, so all their timeouts
     /// restart.
-    pub(super) fn turn(&self) {
+    pub(super) fn tick(&self) {
         let now = self.now();
         let last = std::mem::replace(&mut *self.turned.lock().unwrap_or_else(PoisonError::into_inner), now);
         let away = now.saturating_duration_since(last);
-        if away > LATE {
-            let until = now + self.timing.return_of_node();
+        if away > LATE_TICK_THRESHOLD {
+            let until = now + self.timing.node_reconnect_timeout();
             let returns = |entry: &mut Entry| entry.lost.iter_mut().for_each(|lost| *lost = until.max(*lost));
             self.with(|nodes| nodes.values_mut().for_each(returns));
         }
-        if away > STOPPED {
+        if away > STALL_THRESHOLD {
             let signs = |entry: &mut Entry| entry.sign.iter_mut().for_each(|sign| sign.at = now);
             self.with(|nodes| nodes.values_mut().for_each(signs));
         }
@@ -348,44 +350,45 @@ impl Sessions {
     /// Gives up the nodes whose time is over, unless too many are silent at once. `period` is that of the heartbeats now;
     /// `managers_answer`, if what becomes of it can only be committed while other managers are in touch.
     pub(super) fn expire(&self, period: Duration, managers_answer: bool) -> Expired {
-        self.turn();
-        let (now, quiet) = (self.now(), self.quiet());
+        self.tick();
+        let (now, quiet) = (self.now(), self.idle_timeout());
         self.with(|nodes| {
             for entry in nodes.values_mut() {
-                entry.given_up = entry.given_up.filter(|at| now.duration_since(*at) < period * MISSED);
+                entry.given_up = entry.given_up.filter(|at| now.duration_since(*at) < period * MISSED_HEARTBEATS_MAX);
             }
             let count = |is: &dyn Fn(&Entry) -> bool| nodes.values().filter(|entry| is(entry)).count();
-            let known = count(&Entry::counts);
+            let known = count(&Entry::is_tracked);
             let silent = count(&|entry| entry.is_silent(now, quiet));
-            let vanished = count(&|entry| entry.is_silent(now, quiet) && !entry.line.has_hung_up());
-            let are_gone = Silence { known, silent, vanished, managers_answer }.is_theirs();
+            let vanished = count(&|entry| entry.is_silent(now, quiet) && !entry.line.is_closed_by_peer());
+            let are_gone = Silence { known, silent, vanished, managers_answer }.is_node_failure();
             // A few are waited for as long as Docker does: moving their tasks costs less than the requests that they lose.
-            let are_few = silent <= TOGETHER;
+            let are_few = silent <= SMALL_FAILURE_MAX;
             let mut left = match count(&|entry| entry.given_up.is_some()) {
                 _ if are_gone || are_few => usize::MAX,
-                0 => (nodes.len() / STEPS).max(1),
+                0 => (nodes.len() / MASS_FAILURE_STEPS).max(1),
                 _ => 0,
             };
             if are_gone {
                 // A step is a share of those that were there when the silence began.
-                nodes.retain(|_, entry| entry.counts());
+                nodes.retain(|_, entry| entry.is_tracked());
             }
             let returned = nodes.values().filter_map(|entry| entry.registrations.back().copied()).max();
             let mut expired = Expired::default();
             for (id, entry) in nodes.iter_mut() {
-                let Some(at) = entry.due() else { continue };
-                let deadline = entry.sign.map(|sign| if are_few { sign.expires() } else { sign.expires_among_many() });
+                let Some(at) = entry.deadline() else { continue };
+                let deadline =
+                    entry.sign.map(|sign| if are_few { sign.expires() } else { sign.mass_failure_deadline() });
                 let is_long_silent = deadline.is_none_or(|deadline| deadline <= now);
                 expired.next = [expired.next, deadline.filter(|at| are_few && *at > now)].into_iter().flatten().min();
                 if at > now {
                     expired.next = [expired.next, Some(at)].into_iter().flatten().min();
                 } else if are_gone && entry.doubted.is_some_and(|since| returned > Some(since)) {
                     // Others have come back: it is on its way as well, or gone after all.
-                    entry.wait_again(now, period);
-                    expired.next = [expired.next, entry.due()].into_iter().flatten().min();
+                    entry.restart_timeout(now, period);
+                    expired.next = [expired.next, entry.deadline()].into_iter().flatten().min();
                 } else if left > 0 && (are_gone || is_long_silent) {
                     left -= 1;
-                    entry.give_up(now);
+                    entry.mark_down(now);
                     expired.given_up.push(id.clone());
                 } else if entry.doubted.is_none() {
                     entry.doubted = Some(now);
@@ -397,11 +400,11 @@ impl Sessions {
     }
 
     /// Signals those of the nodes that are in session that there is something new for them.
-    pub(super) fn wake(&self, concerned: &Concerned) {
+    pub(super) fn wake(&self, concerned: &AffectedNodes) {
         let wake = |entry: &Entry| entry.session.iter().for_each(|session| session.news.send_replace(()));
         self.with(|nodes| match concerned {
-            Concerned::All => nodes.values().for_each(wake),
-            Concerned::Nodes(ids) => ids.iter().filter_map(|id| nodes.get(id)).for_each(wake),
+            AffectedNodes::All => nodes.values().for_each(wake),
+            AffectedNodes::Nodes(ids) => ids.iter().filter_map(|id| nodes.get(id)).for_each(wake),
         });
     }
 
@@ -415,18 +418,18 @@ impl Sessions {
     }
 
     /// Whether the node's time is over, and it is not given up.
-    pub(super) fn is_doubted(&self, node: &NodeId) -> bool {
+    pub(super) fn is_suspected(&self, node: &NodeId) -> bool {
         self.with(|nodes| nodes.get(node).is_some_and(|entry| entry.doubted.is_some()))
     }
 
     /// Whether the node was heard of lately, or has its time to come to a new leader.
-    pub(super) fn is_heard(&self, node: &NodeId) -> bool {
-        let (now, quiet) = (self.now(), self.quiet());
+    pub(super) fn is_alive(&self, node: &NodeId) -> bool {
+        let (now, quiet) = (self.now(), self.idle_timeout());
         self.with(|nodes| nodes.get(node).is_some_and(|entry| entry.sign.is_some() && !entry.is_silent(now, quiet)))
     }
 
     /// The node has just registered `from` there.
-    pub(super) fn came_from(&self, node: &NodeId, from: Option<IpAddr>) {
+    pub(super) fn set_source_address(&self, node: &NodeId, from: Option<IpAddr>) {
         self.with(|nodes| {
             if let Some(entry) = nodes.get_mut(node) {
                 entry.from = from;
@@ -435,13 +438,13 @@ impl Sessions {
     }
 
     /// Whether the node is in a session that is not `from` there, and of which nothing says that it is over.
-    pub(super) fn goes_on_elsewhere(&self, node: &NodeId, from: IpAddr) -> bool {
+    pub(super) fn has_session_elsewhere(&self, node: &NodeId, from: IpAddr) -> bool {
         let stays = |entry: &Entry| entry.session.is_some() && !entry.returns && entry.from != Some(from);
-        self.is_heard(node) && self.with(|nodes| nodes.get(node).is_some_and(stays))
+        self.is_alive(node) && self.with(|nodes| nodes.get(node).is_some_and(stays))
     }
 
     /// Whether the node is in session now.
-    pub(super) fn is_present(&self, node: &NodeId) -> bool {
+    pub(super) fn has_session(&self, node: &NodeId) -> bool {
         self.with(|nodes| nodes.get(node).is_some_and(|e| e.session.is_some()))
     }
 }
@@ -451,28 +454,28 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::env::{HandClock, SystemChance};
+    use crate::env::{ManualClock, SystemRng};
 
     const PERIOD: Duration = Duration::from_secs(5);
     const PATIENCE: Duration = Duration::from_secs(1);
 
     struct Swarm {
-        clock: HandClock,
+        clock: ManualClock,
         sessions: Sessions,
         nodes: Vec<(NodeId, Session)>,
-        lines: Vec<Line>,
+        lines: Vec<ConnectionLiveness>,
     }
 
-    fn register(sessions: &Sessions, node: &NodeId, line: &Line) -> Session {
-        sessions.register(node, &CancellationToken::new(), PERIOD, Progress::default(), 0, line.clone()).unwrap()
+    fn register(sessions: &Sessions, node: &NodeId, line: &ConnectionLiveness) -> Session {
+        sessions.register(node, &CancellationToken::new(), PERIOD, ApplyProgress::default(), 0, line.clone()).unwrap()
     }
 
     impl Swarm {
         fn new(nodes: usize) -> Self {
-            let clock = HandClock::at(0);
-            let surroundings = Surroundings::simulated(Arc::new(clock.clone()), Arc::new(SystemChance));
+            let clock = ManualClock::starting_at(0);
+            let surroundings = AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng));
             let sessions = Sessions::new(surroundings, Timing::scaled(1.0));
-            let lines: Vec<Line> = (0..nodes).map(|_| Line::default()).collect();
+            let lines: Vec<ConnectionLiveness> = (0..nodes).map(|_| ConnectionLiveness::default()).collect();
             let nodes = lines.iter().enumerate().map(|(number, line)| {
                 let id = NodeId::from(format!("node{number}"));
                 let session = register(&sessions, &id, line);
@@ -483,7 +486,7 @@ mod tests {
 
         fn lose(&self, number: usize) {
             let (id, session) = &self.nodes[number];
-            self.sessions.lose(id, &session.id, PATIENCE);
+            self.sessions.mark_disconnected(id, &session.id, PATIENCE);
         }
 
         /// So much time passes, in which the others send heartbeats; who is given up then, and who is doubted.
@@ -494,7 +497,7 @@ mod tests {
                 for (number, (id, session)) in self.nodes.iter().enumerate() {
                     if !silent.contains(&number) {
                         // One that was given up would have to register.
-                        let _ = self.sessions.beat(id, &session.id, false, PERIOD);
+                        let _ = self.sessions.heartbeat(id, &session.id, false, PERIOD);
                     }
                 }
                 let expired = self.sessions.expire(PERIOD, false);
@@ -510,11 +513,11 @@ mod tests {
         swarm.lose(0);
         swarm.lose(1);
         let id = swarm.nodes[1].0.clone();
-        let again = register(&swarm.sessions, &id, &Line::default());
+        let again = register(&swarm.sessions, &id, &ConnectionLiveness::default());
         swarm.nodes[1].1 = again;
         assert_eq!(swarm.after(PATIENCE / 2, &[0]), (0, 0));
         assert_eq!(swarm.after(PATIENCE / 2, &[0]), (1, 0));
-        assert!(!swarm.sessions.is_present(&swarm.nodes[0].0) && swarm.sessions.is_present(&id));
+        assert!(!swarm.sessions.has_session(&swarm.nodes[0].0) && swarm.sessions.has_session(&id));
     }
 
     #[test]
@@ -522,18 +525,18 @@ mod tests {
         let swarm = Swarm::new(5);
         let (id, session) = &swarm.nodes[0];
         swarm.lose(0);
-        swarm.sessions.beat(id, &session.id, true, PERIOD).unwrap();
+        swarm.sessions.heartbeat(id, &session.id, true, PERIOD).unwrap();
         swarm.lose(0);
         assert_eq!(swarm.after(PERIOD, &[0]), (0, 0));
-        assert_eq!(swarm.after(PERIOD * MISSED, &[0]), (1, 0));
+        assert_eq!(swarm.after(PERIOD * MISSED_HEARTBEATS_MAX, &[0]), (1, 0));
     }
 
     #[test]
     fn a_process_that_stood_still_takes_nobody_for_dead() {
         let swarm = Swarm::new(5);
-        swarm.clock.advance(PERIOD * MISSED * 2);
+        swarm.clock.advance(PERIOD * MISSED_HEARTBEATS_MAX * 2);
         assert!(swarm.sessions.expire(PERIOD, false).given_up.is_empty());
-        assert_eq!(swarm.after(PERIOD * MISSED, &[0]), (1, 0));
+        assert_eq!(swarm.after(PERIOD * MISSED_HEARTBEATS_MAX, &[0]), (1, 0));
     }
 
     #[test]
@@ -557,8 +560,9 @@ mod tests {
 
     #[test]
     fn a_few_that_are_surely_gone_may_be_more_than_half() {
-        let is_theirs =
-            |known, silent, vanished, managers_answer| Silence { known, silent, vanished, managers_answer }.is_theirs();
+        let is_theirs = |known, silent, vanished, managers_answer| {
+            Silence { known, silent, vanished, managers_answer }.is_node_failure()
+        };
         // The only manager and two workers, whose agents have ended, or which say nothing any more.
         assert!(is_theirs(3, 2, 0, false) && is_theirs(3, 2, 1, false) && !is_theirs(3, 2, 2, false));
         // Three managers, and four workers.
@@ -573,7 +577,7 @@ mod tests {
             let swarm = Swarm::new(3);
             for number in 1..3 {
                 if hung_up {
-                    swarm.lines[number].hang_up();
+                    swarm.lines[number].mark_closed();
                 }
                 swarm.lose(number);
             }
@@ -586,14 +590,14 @@ mod tests {
     fn who_is_lost_first_is_not_given_up_while_nothing_comes_from_the_others() {
         for (is_quiet, given_up, doubted) in [(true, 0, 1), (false, 1, 0)] {
             let swarm = Swarm::new(3);
-            swarm.lines.iter().for_each(|line| line.hear(swarm.sessions.now()));
+            swarm.lines.iter().for_each(|line| line.record_activity(swarm.sessions.now()));
             swarm.clock.advance(PERIOD / 2);
-            swarm.sessions.turn();
+            swarm.sessions.tick();
             swarm.lose(1);
             if !is_quiet {
-                swarm.lines[2].hear(swarm.sessions.now());
+                swarm.lines[2].record_activity(swarm.sessions.now());
             }
-            swarm.lines[0].hear(swarm.sessions.now());
+            swarm.lines[0].record_activity(swarm.sessions.now());
             assert_eq!(swarm.after(PATIENCE, &[1, 2]), (given_up, doubted));
         }
     }
@@ -601,17 +605,17 @@ mod tests {
     #[test]
     fn who_was_given_up_long_ago_is_not_among_the_silent() {
         let swarm = Swarm::new(3);
-        swarm.lines.iter().for_each(|line| line.hear(swarm.sessions.now()));
+        swarm.lines.iter().for_each(|line| line.record_activity(swarm.sessions.now()));
         swarm.lose(1);
         assert_eq!(swarm.after(PATIENCE, &[1]), (1, 0));
-        for _ in 0..MISSED * 5 {
+        for _ in 0..MISSED_HEARTBEATS_MAX * 5 {
             for number in [0, 2] {
-                swarm.lines[number].hear(swarm.sessions.now());
+                swarm.lines[number].record_activity(swarm.sessions.now());
             }
             assert_eq!(swarm.after(PATIENCE, &[1]), (0, 0));
         }
         swarm.lose(2);
-        swarm.lines[0].hear(swarm.sessions.now());
+        swarm.lines[0].record_activity(swarm.sessions.now());
         assert_eq!(swarm.after(PATIENCE, &[1, 2]), (1, 0));
     }
 
@@ -622,8 +626,8 @@ mod tests {
         swarm.lose(2);
         assert_eq!(swarm.after(PATIENCE * 2, &[1, 2]), (0, 2));
         let id = swarm.nodes[1].0.clone();
-        swarm.nodes[1].1 = register(&swarm.sessions, &id, &Line::default());
-        assert_eq!(swarm.after(PERIOD * (MISSED - 1), &[2]), (0, 0));
+        swarm.nodes[1].1 = register(&swarm.sessions, &id, &ConnectionLiveness::default());
+        assert_eq!(swarm.after(PERIOD * (MISSED_HEARTBEATS_MAX - 1), &[2]), (0, 0));
         assert_eq!(swarm.after(PERIOD * 2, &[2]), (1, 0));
     }
 
@@ -637,8 +641,8 @@ mod tests {
             let long = PERIOD * MISSED_BY_NEW_LEADER;
             assert_eq!(swarm.after(long - PATIENCE, &silent), (0, 29), "its network has time to come back");
             assert_eq!(swarm.after(PATIENCE, &silent), (3, 0));
-            assert_eq!(swarm.after(PERIOD * MISSED, &silent), (3, 0), "in steps");
-            assert_eq!(swarm.after(PERIOD * MISSED, &[]), (0, 0), "its network is back");
+            assert_eq!(swarm.after(PERIOD * MISSED_HEARTBEATS_MAX, &silent), (3, 0), "in steps");
+            assert_eq!(swarm.after(PERIOD * MISSED_HEARTBEATS_MAX, &[]), (0, 0), "its network is back");
         }
     }
 
@@ -647,7 +651,7 @@ mod tests {
         for (nodes, dead) in [(3, 2), (30, 20), (30, 29)] {
             let (swarm, silent) = (Swarm::new(nodes), (1..=dead).collect::<Vec<_>>());
             silent.iter().for_each(|number| swarm.lose(*number));
-            assert_eq!(swarm.after(PERIOD * MISSED * 20, &silent).0, dead, "{dead} of {nodes}");
+            assert_eq!(swarm.after(PERIOD * MISSED_HEARTBEATS_MAX * 20, &silent).0, dead, "{dead} of {nodes}");
         }
     }
 
@@ -656,7 +660,7 @@ mod tests {
         let swarm = Swarm::new(40);
         let first = |count| (1..=count).collect::<Vec<_>>();
         for dead in [10, 20, 30] {
-            assert_eq!(swarm.after(PERIOD * MISSED * 3, &first(dead)).0, 10);
+            assert_eq!(swarm.after(PERIOD * MISSED_HEARTBEATS_MAX * 3, &first(dead)).0, 10);
         }
         assert_eq!(swarm.after(PERIOD * MISSED_BY_NEW_LEADER, &first(39)).0, 1);
     }

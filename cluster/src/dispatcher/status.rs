@@ -8,7 +8,7 @@ use tonic::Status;
 
 use crate::env::Clock;
 use crate::model::{Task, TaskId, TaskStatus};
-use crate::store::{ProposeError, Store, View, packed, update};
+use crate::store::{ProposeError, Store, View, batch_units, update};
 
 /// Most reports in one transaction.
 const BATCH: usize = 200;
@@ -28,8 +28,8 @@ struct Waiting {
 }
 
 /// The task with its node's report applied, or `None` if that changes nothing.
-pub(crate) fn reported(task: &Task, report: &TaskStatus, now_ns: i64) -> Option<Task> {
-    Some(Task { status: task.status.reported(report, now_ns)?, ..task.clone() })
+pub(crate) fn apply_report(task: &Task, report: &TaskStatus, now_ns: i64) -> Option<Task> {
+    Some(Task { status: task.status.with_report(report, now_ns)?, ..task.clone() })
 }
 
 impl Reports {
@@ -69,7 +69,8 @@ async fn commit(store: &dyn Store, clock: &dyn Clock, newest: BTreeMap<TaskId, T
     for chunk in newest.chunks(BATCH) {
         let mut settled = BTreeSet::new();
         let changes = |view: &View, settled: &BTreeSet<TaskId>| {
-            let changed = |(id, status): &(TaskId, TaskStatus)| reported(view.tasks().get(id)?, status, clock.now_ns());
+            let changed =
+                |(id, status): &(TaskId, TaskStatus)| apply_report(view.tasks().get(id)?, status, clock.now_ns());
             let wanted = chunk.iter().filter(|(id, _)| !settled.contains(id));
             wanted.filter_map(changed).collect::<Vec<_>>()
         };
@@ -79,7 +80,7 @@ async fn commit(store: &dyn Store, clock: &dyn Clock, newest: BTreeMap<TaskId, T
             let Some(first) = ids.first().cloned() else { break };
             let units = tasks.into_iter().map(|task| vec![update(task)]);
             // What does not fit is news again the next time.
-            let Some(part) = packed(units, BATCH).into_iter().next() else { break };
+            let Some(part) = batch_units(units, BATCH).into_iter().next() else { break };
             match store.propose(part.actions).await {
                 // What is not written for the sake of an older manager would be news for ever.
                 Ok(_) => settled.extend(ids.into_iter().take(part.units)),
@@ -115,7 +116,7 @@ mod tests {
         let store = MemoryStore::new();
         let cluster = Cluster { id: "c".into(), level: 0, ..Cluster::default() };
         store.propose(vec![create(cluster), create(task(TaskState::Starting))]).await.unwrap();
-        store.heed_level();
+        store.enforce_schema_level();
         let container = ContainerStatus { health: ContainerHealth::Healthy.into(), ..ContainerStatus::default() };
         let report = TaskStatus { container: Some(container), ..status(TaskState::Running) };
         commit(&store, &crate::env::SystemClock, BTreeMap::from([("t".into(), report)])).await.unwrap();

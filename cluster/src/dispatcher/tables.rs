@@ -21,13 +21,13 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use imbl::OrdMap;
 use prost::Message;
 
-use super::entries::{bare, entries, node_name, reach};
+use super::entries::{network_entries, node_name, node_reachability, strip_prefix_len};
 use crate::api::{AssignmentsMessage, EncodedChanges, ManagerPeer};
 use crate::model::{
     AssignedNetwork, Assignment, AssignmentKey as Key, Assignments, BlobId, Change, IpamConfig, Network, NetworkId,
     NetworkKey, Node, NodeId, RootCa, Task, TaskId, TaskState, blob_references,
 };
-use crate::store::{Changed, Recent, View};
+use crate::store::{ChangeLog, ChangedObjects, View};
 
 /// Minimum length of a table's change log. It also holds as many changes as the table has entries: beyond that, a full
 /// comparison is as fast.
@@ -39,16 +39,16 @@ pub(crate) struct Table {
     /// Of the view that changed it last.
     version: u64,
     entries: OrdMap<Key, Assignment>,
-    recent: Recent<Key>,
-    steps: Arc<Steps>,
+    recent: ChangeLog<Key>,
+    steps: Arc<DeltaCache>,
 }
 
 /// Encoded deltas to this version of a table, by base version, if any. The nodes on a network are updated together, so
 /// there are few bases. The first session encodes a delta for all, and it lives as long as one of them holds it.
 #[derive(Debug, Default)]
-struct Steps(Mutex<BTreeMap<Option<u64>, Weak<Vec<u8>>>>);
+struct DeltaCache(Mutex<BTreeMap<Option<u64>, Weak<Vec<u8>>>>);
 
-impl Steps {
+impl DeltaCache {
     fn since(&self, version: Option<u64>, find: impl FnOnce() -> Vec<Change>) -> EncodedChanges {
         let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = lock().get(&version).and_then(Weak::upgrade) {
@@ -69,14 +69,14 @@ impl Table {
 
     /// An empty table. A table known from before `version` is a different one.
     fn new(version: u64) -> Self {
-        Self { version, entries: OrdMap::new(), recent: Recent::after(version), steps: Arc::default() }
+        Self { version, entries: OrdMap::new(), recent: ChangeLog::starting_after(version), steps: Arc::default() }
     }
 
     /// Sets what the key names, or removes it; whether that differs from before.
     fn set(&mut self, key: &Key, entry: Option<&Assignment>) -> bool {
         match (self.entries.get(key), entry) {
             (None, None) => false,
-            (Some(known), Some(entry)) if known.tells_the_same(entry) => false,
+            (Some(known), Some(entry)) if known.has_same_content(entry) => false,
             (_, Some(entry)) => {
                 self.entries.insert(key.clone(), entry.clone());
                 true
@@ -86,7 +86,7 @@ impl Table {
     }
 
     /// The changes for a node that has `known`, an earlier state or nothing; `None` if nothing differs.
-    pub(crate) fn news(&self, known: Option<&Self>) -> Option<EncodedChanges> {
+    pub(crate) fn changes_since(&self, known: Option<&Self>) -> Option<EncodedChanges> {
         let news = match known {
             Some(known) if known.version == self.version => return None,
             Some(known) => self.steps.since(Some(known.version), || self.differences(known)),
@@ -101,7 +101,7 @@ impl Table {
             None => known.entries.keys().chain(self.entries.keys()).collect(),
         };
         let news = keys.into_iter().filter_map(|key| match (known.entries.get(key), self.entries.get(key)) {
-            (Some(known), Some(entry)) if known.tells_the_same(entry) => None,
+            (Some(known), Some(entry)) if known.has_same_content(entry) => None,
             (_, Some(entry)) => Some(Change::Put(entry.clone())),
             (Some(_), None) => Some(Change::Remove(key.clone())),
             (None, None) => None,
@@ -110,14 +110,14 @@ impl Table {
     }
 
     /// The changes that remove the whole table from a node.
-    pub(crate) fn farewell(&self) -> impl Iterator<Item = Change> {
+    pub(crate) fn removals(&self) -> impl Iterator<Item = Change> {
         self.entries.keys().cloned().map(Change::Remove)
     }
 }
 
 /// What every node is told of the swarm.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Common {
+pub(crate) struct ClusterSettings {
     /// Where the managers are.
     pub(crate) managers: Vec<ManagerPeer>,
     /// The roots to trust.
@@ -138,7 +138,7 @@ pub(crate) struct Common {
     pub(crate) network_keys: Vec<NetworkKey>,
 }
 
-impl Common {
+impl ClusterSettings {
     fn new(view: &View) -> Self {
         let managers = view.nodes().values().filter_map(|node| {
             let addr = node.manager_status.as_ref().map(|m| m.addr.clone()).filter(|addr| !addr.is_empty())?;
@@ -166,7 +166,7 @@ impl Common {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Tables {
     view: Arc<View>,
-    common: Arc<Common>,
+    common: Arc<ClusterSettings>,
     by_network: OrdMap<NetworkId, Table>,
     /// The version that changed last what only this node is told.
     own: OrdMap<NodeId, u64>,
@@ -181,7 +181,7 @@ impl Tables {
     }
 
     /// What every node is told. The same `Arc` for as long as that does not change.
-    pub(crate) fn common(&self) -> &Arc<Common> {
+    pub(crate) fn common(&self) -> &Arc<ClusterSettings> {
         &self.common
     }
 
@@ -191,19 +191,19 @@ impl Tables {
     }
 
     /// The version in which what only this node is told changed last, or a later one.
-    pub(crate) fn own_since(&self, node_id: &str) -> u64 {
+    pub(crate) fn own_changed_at(&self, node_id: &str) -> u64 {
         self.own.get(node_id).copied().unwrap_or(self.begun)
     }
 
     /// What only this node is told: its tasks, with what they find as files, and the networks on which it has an address.
-    pub(crate) fn own(&self, node_id: &str) -> Assignments {
+    pub(crate) fn own_assignments(&self, node_id: &str) -> Assignments {
         let view = &self.view;
         let tasks = || view.tasks_of_node(node_id).filter(|task| task.state() >= TaskState::Assigned);
         let own = tasks().map(|task| Assignment::Task(task.clone())).chain(tasks().flat_map(|task| blobs(view, task)));
         let mut all: Assignments = own.map(|assignment| (assignment.key(), assignment)).collect();
         for attachment in view.nodes().get(node_id).into_iter().flat_map(|node| &node.attachments) {
             if let Some(network) = view.networks().get(&attachment.network_id) {
-                let assigned = assigned_network(network, bare(&attachment.address));
+                let assigned = assigned_network(network, strip_prefix_len(&attachment.address));
                 all.entry(Key::Network(network.id.clone())).or_insert(Assignment::Network(Arc::new(assigned)));
             }
         }
@@ -211,9 +211,9 @@ impl Tables {
     }
 
     /// Brings the tables to what the changed objects say now; the networks on which that differs.
-    fn bring(&mut self, before: &View, changed: &Changed) -> BTreeSet<NetworkId> {
+    fn update_tables(&mut self, before: &View, changed: &ChangedObjects) -> BTreeSet<NetworkId> {
         let version = self.view.version();
-        let (old, new) = (entries(before, changed), entries(&self.view, changed));
+        let (old, new) = (network_entries(before, changed), network_entries(&self.view, changed));
         let keys: BTreeSet<&Key> = old.keys().chain(new.keys()).collect();
         let mut by_network: BTreeMap<&NetworkId, Vec<&Key>> = BTreeMap::new();
         for key in keys {
@@ -238,7 +238,7 @@ impl Tables {
             (table.version, table.steps) = (version, Arc::default());
             if !is_new {
                 let most = table.entries.len().max(RECENT_MIN);
-                table.recent.note(version, set, most);
+                table.recent.record(version, set, most);
             }
             self.by_network.insert(network.clone(), table);
         }
@@ -248,7 +248,7 @@ impl Tables {
 
 /// The nodes that a change affects.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Concerned {
+pub(crate) enum AffectedNodes {
     /// Every node.
     All,
     /// These; some may be gone, or not in session.
@@ -267,9 +267,9 @@ impl Directory {
     /// Everything that `view` says.
     pub(crate) fn new(view: Arc<View>) -> Self {
         let mut directory = Self::default();
-        let everything = Changed::all(&view);
+        let everything = ChangedObjects::all(&view);
         directory.tables.begun = view.version();
-        directory.take(view, everything);
+        directory.apply_changes(view, everything);
         directory
     }
 
@@ -279,26 +279,27 @@ impl Directory {
     }
 
     /// Advances to `view` and returns the affected nodes. A view that is not newer changes nothing.
-    pub(crate) fn advance(&mut self, view: Arc<View>) -> Concerned {
+    pub(crate) fn advance(&mut self, view: Arc<View>) -> AffectedNodes {
         let known = self.tables.view.version();
         if view.version() <= known {
-            return Concerned::Nodes(BTreeSet::new());
+            return AffectedNodes::Nodes(BTreeSet::new());
         }
         match view.changed_since(known) {
-            Some(changed) => self.take(view, changed),
+            Some(changed) => self.apply_changes(view, changed),
             None => {
                 *self = Self::new(view);
-                Concerned::All
+                AffectedNodes::All
             }
         }
     }
 
-    fn take(&mut self, view: Arc<View>, mut changed: Changed) -> Concerned {
+    fn apply_changes(&mut self, view: Arc<View>, mut changed: ChangedObjects) -> AffectedNodes {
         let before = std::mem::replace(&mut self.tables.view, view.clone());
-        self.index(&before, &changed);
+        self.index_blob_users(&before, &changed);
         let mut nodes = changed.nodes.clone();
         for id in &changed.tasks {
-            nodes.extend(told(before.tasks().get(id), view.tasks().get(id)).map(|task| task.node_id.clone()));
+            nodes
+                .extend(tasks_to_resend(before.tasks().get(id), view.tasks().get(id)).map(|task| task.node_id.clone()));
         }
         for task in changed.blobs.iter().filter_map(|blob| self.users.get(blob)).flatten() {
             nodes.extend(view.tasks().get(task).map(|task| task.node_id.clone()));
@@ -316,19 +317,19 @@ impl Directory {
         let other_ways = changed.nodes.iter().any(|id| ways(&before, id) != ways(&view, id));
         nodes.extend(carriers(&changed.networks));
         self.tables.own.extend(nodes.iter().map(|id| (id.clone(), view.version())));
-        take_along(&before, &view, &mut changed);
-        nodes.extend(carriers(&self.tables.bring(&before, &changed)));
+        include_objects_of_moved_nodes(&before, &view, &mut changed);
+        nodes.extend(carriers(&self.tables.update_tables(&before, &changed)));
         if changed.cluster || other_managers || other_ways {
-            let common = Common::new(&view);
+            let common = ClusterSettings::new(&view);
             if *self.tables.common != common {
                 self.tables.common = Arc::new(common);
-                return Concerned::All;
+                return AffectedNodes::All;
             }
         }
-        Concerned::Nodes(nodes)
+        AffectedNodes::Nodes(nodes)
     }
 
-    fn index(&mut self, before: &View, changed: &Changed) {
+    fn index_blob_users(&mut self, before: &View, changed: &ChangedObjects) {
         let blobs = |task: &Arc<Task>| references(task).map(|(id, _)| BlobId::from(id)).collect::<Vec<_>>();
         for id in &changed.tasks {
             let old = before.tasks().get(id).map(blobs).unwrap_or_default();
@@ -363,8 +364,10 @@ fn reindex<K: Ord, V: Ord + Clone>(index: &mut BTreeMap<K, BTreeSet<V>>, member:
 }
 
 /// When a node's address, liveness or name changes, marks its tasks and attachments as changed too.
-fn take_along(before: &View, view: &View, changed: &mut Changed) {
-    let moved = |id: &&NodeId| reach(before, id) != reach(view, id) || node_name(before, id) != node_name(view, id);
+fn include_objects_of_moved_nodes(before: &View, view: &View, changed: &mut ChangedObjects) {
+    let moved = |id: &&NodeId| {
+        node_reachability(before, id) != node_reachability(view, id) || node_name(before, id) != node_name(view, id)
+    };
     let moved: BTreeSet<&NodeId> = changed.nodes.iter().filter(moved).collect();
     if moved.is_empty() {
         return;
@@ -377,10 +380,15 @@ fn take_along(before: &View, view: &View, changed: &mut Changed) {
 }
 
 /// The task before and after, if its nodes have to be told of the difference. What a node reports is no news to it.
-fn told<'a>(before: Option<&'a Arc<Task>>, after: Option<&'a Arc<Task>>) -> impl Iterator<Item = &'a Arc<Task>> {
+fn tasks_to_resend<'a>(
+    before: Option<&'a Arc<Task>>,
+    after: Option<&'a Arc<Task>>,
+) -> impl Iterator<Item = &'a Arc<Task>> {
     let same = before.zip(after).is_some_and(|(before, after)| {
         let is_assigned = |task: &Task| task.state() >= TaskState::Assigned;
-        is_assigned(before) == is_assigned(after) && needed(before).eq(needed(after)) && before.told() == after.told()
+        is_assigned(before) == is_assigned(after)
+            && needed_references(before).eq(needed_references(after))
+            && before.assignment_fields() == after.assignment_fields()
     });
     let placed = move |task: &&Arc<Task>| !same && !task.node_id.is_empty();
     before.into_iter().chain(after).filter(placed)
@@ -394,7 +402,7 @@ fn references(task: &Task) -> impl Iterator<Item = (&str, u64)> {
 }
 
 /// Those of them that it may yet need: its files while it may be started, and the last until its image is there.
-fn needed(task: &Task) -> impl Iterator<Item = (&str, u64)> {
+fn needed_references(task: &Task) -> impl Iterator<Item = (&str, u64)> {
     let may_start = task.is_on_its_node() && task.is_wanted();
     let is_pulled = task.state() >= TaskState::Ready;
     let login = task.spec.container.registry_login.as_str();
@@ -402,7 +410,8 @@ fn needed(task: &Task) -> impl Iterator<Item = (&str, u64)> {
 }
 
 fn blobs<'a>(view: &'a View, task: &'a Task) -> impl Iterator<Item = Assignment> + 'a {
-    needed(task).filter_map(|(id, version)| Some(Assignment::Blob(Arc::new(view.blobs().get(id)?.assigned(version)?))))
+    needed_references(task)
+        .filter_map(|(id, version)| Some(Assignment::Blob(Arc::new(view.blobs().get(id)?.to_assigned(version)?))))
 }
 
 fn assigned_network(network: &Network, lb_address: String) -> AssignedNetwork {

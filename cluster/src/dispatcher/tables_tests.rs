@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::super::assignments::Sent;
+use super::super::assignments::SentAssignments;
 use super::*;
 use crate::api::{ObjectKind, SplicedAssignments, StoreAction, StoreTransaction, object};
 use crate::model::{
@@ -36,7 +36,7 @@ fn received(sent: &SplicedAssignments) -> Batch {
 /// A node in session: what was sent to it, and what it made of that.
 #[derive(Default)]
 struct Agent {
-    sent: Sent,
+    sent: SentAssignments,
     known: Assignments,
 }
 
@@ -45,9 +45,9 @@ impl Agent {
     fn hear(&mut self, tables: &Tables, node: &str) -> Vec<usize> {
         let mut messages = Vec::new();
         while let Some(parcel) = self.sent.advance(tables, node) {
-            let is_of_networks = parcel.is_of_networks();
+            let is_of_networks = parcel.affects_networks();
             let batch = received(&parcel.into());
-            assert_eq!(is_of_networks, batch.complete || batch.changes.iter().any(Change::is_of_networks));
+            assert_eq!(is_of_networks, batch.complete || batch.changes.iter().any(Change::affects_networks));
             assert_eq!(batch.complete, messages.is_empty() && batch.applies_to == "0");
             messages.push(batch.changes.len());
             for change in batch.changes {
@@ -62,7 +62,7 @@ impl Agent {
 
     fn knows(&self, wanted: &Assignments) -> bool {
         let same =
-            |(key, known): (&Key, &Assignment)| wanted.get(key).is_some_and(|wanted| wanted.tells_the_same(known));
+            |(key, known): (&Key, &Assignment)| wanted.get(key).is_some_and(|wanted| wanted.has_same_content(known));
         self.known.len() == wanted.len() && self.known.iter().all(same)
     }
 }
@@ -294,8 +294,8 @@ proptest! {
             let tables = directory.tables();
             for (id, agent) in &mut agents {
                 let is_concerned = match &concerned {
-                    Concerned::All => true,
-                    Concerned::Nodes(nodes) => nodes.contains(id.as_str()),
+                    AffectedNodes::All => true,
+                    AffectedNodes::Nodes(nodes) => nodes.contains(id.as_str()),
                 };
                 if is_concerned {
                     agent.hear(&tables, id);
@@ -314,7 +314,7 @@ proptest! {
 fn a_table_and_its_changes_are_encoded_once_and_not_kept() {
     let mut view = view(&[("a", TaskState::Running, TaskState::Running)]);
     let mut directory = Directory::new(view.clone());
-    let mut sessions = [("n1", Sent::default()), ("n2", Sent::default())];
+    let mut sessions = [("n1", SentAssignments::default()), ("n2", SentAssignments::default())];
     let mut tell = |tables: Tables| {
         let [one, other] = sessions.each_mut().map(|(node, sent)| {
             let message = SplicedAssignments::from(sent.advance(&tables, node).unwrap());
@@ -338,7 +338,7 @@ fn an_older_view_changes_nothing() {
     let mut second = first.clone();
     commit(&mut second, vec![remove(ObjectKind::Task, "a")]);
     let mut directory = Directory::new(second.clone());
-    assert_eq!(directory.advance(first), Concerned::Nodes(BTreeSet::new()));
+    assert_eq!(directory.advance(first), AffectedNodes::Nodes(BTreeSet::new()));
     assert!(Arc::ptr_eq(directory.tables().view(), &second));
 }
 
@@ -390,7 +390,9 @@ fn a_service_in_a_large_swarm_concerns_only_the_nodes_that_see_it() {
         assert_eq!(agent.hear(&directory.tables(), id), [2 + 10 + 300 + 10 + 100]);
     }
     let mut bring = |view: &Arc<View>| {
-        let Concerned::Nodes(concerned) = directory.advance(view.clone()) else { panic!("not everybody's business") };
+        let AffectedNodes::Nodes(concerned) = directory.advance(view.clone()) else {
+            panic!("not everybody's business")
+        };
         let tables = directory.tables();
         let told = concerned.into_iter().map(|id| (agents.get_mut(&id).unwrap().hear(&tables, &id), id));
         told.collect::<Vec<_>>()
@@ -429,7 +431,7 @@ fn everybody_is_told_whether_an_address_is_translated() {
     assert!(directory.tables().common().untranslated);
     let translated = put(&view, described("b", 0));
     commit(&mut view, vec![translated]);
-    assert_eq!(directory.advance(view), Concerned::All);
+    assert_eq!(directory.advance(view), AffectedNodes::All);
     assert!(!directory.tables().common().untranslated);
 }
 
@@ -441,7 +443,7 @@ fn a_node_is_told_when_it_is_alone_no_more() {
     let mut directory = Directory::new(view.clone());
     assert!(directory.tables().common().is_alone);
     commit(&mut view, vec![node("b")]);
-    assert_eq!(directory.advance(view), Concerned::All);
+    assert_eq!(directory.advance(view), AffectedNodes::All);
     assert!(!directory.tables().common().is_alone);
 }
 
@@ -554,6 +556,6 @@ fn everybody_is_told_of_a_node_that_joins_with_a_translated_address() {
     let description = Some(NodeDescription { keeps_source: true, ..NodeDescription::default() });
     let described = put(&view, Node { description, ..joined });
     commit(&mut view, vec![described]);
-    assert_eq!(directory.advance(view), Concerned::All);
+    assert_eq!(directory.advance(view), AffectedNodes::All);
     assert!(!directory.tables().common().untranslated);
 }

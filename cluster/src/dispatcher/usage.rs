@@ -9,10 +9,10 @@ use super::Shared;
 use crate::api::TaskUsage;
 use crate::model::{Load, Mode, NodeId, Service, TaskId};
 use crate::store::{ProposeError, ServiceGroup, View, update};
-use crate::usage::of_own_tasks;
+use crate::usage::filter_own_tasks;
 
 /// So many heartbeats lie between two looks.
-const HEARTBEATS: u32 = 3;
+const HEARTBEATS_PER_EVALUATION: u32 = 3;
 
 /// The newest measurement of each task that was told since the last look.
 #[derive(Debug, Default)]
@@ -20,11 +20,11 @@ pub(super) struct Usages(Mutex<BTreeMap<TaskId, TaskUsage>>);
 
 impl Usages {
     /// Remembers what a node tells of its own tasks.
-    pub(super) fn tell(&self, view: &View, node: &NodeId, told: Vec<TaskUsage>) {
+    pub(super) fn record(&self, view: &View, node: &NodeId, told: Vec<TaskUsage>) {
         if told.is_empty() {
             return;
         }
-        let own = of_own_tasks(view, node, told);
+        let own = filter_own_tasks(view, node, told);
         self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(own);
     }
 
@@ -39,7 +39,7 @@ impl Usages {
 pub(super) struct Loads(Mutex<Arc<BTreeMap<NodeId, u32>>>);
 
 impl Loads {
-    pub(super) fn tell(&self, view: &View, node: &NodeId, quarters: u32) {
+    pub(super) fn record(&self, view: &View, node: &NodeId, quarters: u32) {
         let mut shared = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let loads = Arc::make_mut(&mut shared);
         loads.insert(node.clone(), quarters);
@@ -48,13 +48,13 @@ impl Loads {
         }
     }
 
-    pub(super) fn told(&self) -> Arc<BTreeMap<NodeId, u32>> {
+    pub(super) fn snapshot(&self) -> Arc<BTreeMap<NodeId, u32>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
 /// The tasks of which a node is to tell what they use.
-pub(super) fn measured(view: &View, node: &NodeId) -> Vec<String> {
+pub(super) fn measured_tasks(view: &View, node: &NodeId) -> Vec<String> {
     let follows = |id: &str| view.services().get(id).is_some_and(|service| service.spec.autoscale.is_some());
     if view.services_in(&ServiceGroup::Autoscaled).next().is_none() {
         return Vec::new();
@@ -65,16 +65,16 @@ pub(super) fn measured(view: &View, node: &NodeId) -> Vec<String> {
 
 impl Shared {
     /// Gives services that follow their load as many tasks as it calls for, until this manager no longer leads.
-    pub(super) async fn follow_load(&self) {
+    pub(super) async fn run_autoscaler(&self) {
         loop {
-            let pause: Duration = self.period() * HEARTBEATS;
+            let pause: Duration = self.period() * HEARTBEATS_PER_EVALUATION;
             self.surroundings.clock.sleep(pause).await;
             let usages = self.usages.take();
             if usages.is_empty() {
                 continue;
             }
             let view = self.store.view();
-            for changed in changes(&view, &usages, self.surroundings.clock.now_ns()) {
+            for changed in scaled_services(&view, &usages, self.surroundings.clock.now_ns()) {
                 let id = changed.id.clone();
                 match self.store.propose(vec![update(changed)]).await {
                     // A concurrent change of the service wins; the next evaluation comes soon.
@@ -88,13 +88,13 @@ impl Shared {
     }
 }
 
-fn changes(view: &View, usages: &BTreeMap<TaskId, TaskUsage>, now_ns: i64) -> Vec<Service> {
+fn scaled_services(view: &View, usages: &BTreeMap<TaskId, TaskUsage>, now_ns: i64) -> Vec<Service> {
     let follow = |service: &Service| {
         let Mode::Replicated(replicas) = service.spec.mode else { return None };
         let tasks = view.tasks_of_service(&service.id).filter(|task| task.is_up());
-        let load = |usage: &TaskUsage, task| Load::of(task, usage.nano_cpus, usage.memory_bytes);
+        let load = |usage: &TaskUsage, task| Load::from_usage(task, usage.nano_cpus, usage.memory_bytes);
         let loads: Vec<Load> = tasks.filter_map(|task| Some(load(usages.get(&task.id)?, task))).collect();
-        let status = service.follow(replicas, Load::average(&loads)?, loads.len() as u64, now_ns)?;
+        let status = service.next_autoscale_status(replicas, Load::average(&loads)?, loads.len() as u64, now_ns)?;
         Some(Service { autoscale: Some(status), ..service.clone() })
     };
     let services = view.services_in(&ServiceGroup::Autoscaled).filter(|s| !s.pending_delete);
@@ -115,8 +115,8 @@ mod tests {
         view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
         let loads = Loads::default();
         for node in ["gone", "n"] {
-            loads.tell(&view, &node.into(), 2);
+            loads.record(&view, &node.into(), 2);
         }
-        assert_eq!(*loads.told(), BTreeMap::from([("n".into(), 2)]));
+        assert_eq!(*loads.snapshot(), BTreeMap::from([("n".into(), 2)]));
     }
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tonic::{Request, Response, Status};
 
 use super::digest_of;
-use super::locations::{IMAGES_MAX, Places};
+use super::locations::{IMAGES_MAX, ImageLocations};
 use crate::api::{
     AuthorizeImageRequest, AuthorizeImageResponse, ImagePlaces, ImageSource, ListImagesRequest, ListImagesResponse,
     MountType, SeekImageRequest, SeekImageResponse, TellImagesRequest, TellImagesResponse, images_server,
@@ -22,7 +22,7 @@ use crate::transport::Caller;
 pub(crate) struct Broker {
     store: Arc<dyn Store>,
     clock: Arc<dyn Clock>,
-    places: Arc<Mutex<Places>>,
+    places: Arc<Mutex<ImageLocations>>,
 }
 
 impl Broker {
@@ -32,12 +32,12 @@ impl Broker {
     }
 
     /// The nodes that have a task's image, as far as they have told.
-    pub(crate) fn having(&self, image: &str) -> BTreeSet<NodeId> {
+    pub(crate) fn nodes_with_image(&self, image: &str) -> BTreeSet<NodeId> {
         let Some(digest) = digest_of(image) else { return BTreeSet::new() };
-        self.places().of(digest).0.into_iter().cloned().collect()
+        self.places().holders_and_downloaders(digest).0.into_iter().cloned().collect()
     }
 
-    fn places(&self) -> MutexGuard<'_, Places> {
+    fn places(&self) -> MutexGuard<'_, ImageLocations> {
         self.places.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -49,12 +49,12 @@ fn digests(container: &ContainerSpec) -> impl Iterator<Item = &str> {
 }
 
 /// Whether a node has a task that needs an image.
-fn needs(view: &View, node: &str, image: &str) -> bool {
+fn node_needs_image(view: &View, node: &str, image: &str) -> bool {
     view.tasks_of_node(node).any(|task| task.is_wanted() && digests(&task.spec.container).any(|it| it == image))
 }
 
 /// Of more images than are remembered, those come first that services have, or would be rolled back to.
-fn used_first(view: &View, mut told: TellImagesRequest) -> TellImagesRequest {
+fn sort_used_first(view: &View, mut told: TellImagesRequest) -> TellImagesRequest {
     if told.images.len().max(told.tagged.len()) > IMAGES_MAX {
         let specs = view.services().values().flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
         let used: BTreeSet<&str> = specs.flat_map(|spec| digests(&spec.task.container)).collect();
@@ -70,7 +70,7 @@ fn address(node: &Node) -> Option<&str> {
 }
 
 /// Whether two nodes take the same of an image that is made for several platforms, as far as is known.
-fn are_alike(one: &Node, other: &Node) -> bool {
+fn have_same_platform(one: &Node, other: &Node) -> bool {
     let (Some(one), Some(other)) = (one.platform(), other.platform()) else { return true };
     one.os.eq_ignore_ascii_case(&other.os) && architecture(&one.architecture) == architecture(&other.architecture)
 }
@@ -82,10 +82,10 @@ fn name_of(node: &Node) -> &str {
 
 /// The nodes that have the image with this full name, by digest. Platforms are taken from managers only: a worker's
 /// claim could keep a service off all nodes.
-fn found(view: &View, places: &Places, sought: &str) -> Vec<ImagePlaces> {
+fn locate_image(view: &View, places: &ImageLocations, sought: &str) -> Vec<ImagePlaces> {
     let mut found: BTreeMap<&str, ImagePlaces> = BTreeMap::new();
     for node in view.nodes().values().filter(|node| address(node).is_some()) {
-        let Some((digest, platforms)) = places.sought(&node.id, sought) else { continue };
+        let Some((digest, platforms)) = places.find_on_node(&node.id, sought) else { continue };
         let image = found.entry(digest).or_default();
         image.here.push(name_of(node).to_owned());
         if node.role == NodeRole::Manager {
@@ -110,22 +110,22 @@ impl images_server::Images for Broker {
     async fn tell(&self, request: Request<TellImagesRequest>) -> Result<Response<TellImagesResponse>, Status> {
         let caller = caller(&request)?;
         let (view, now) = (self.store.view(), self.clock.instant());
-        let TellImagesRequest { images, more, tagged } = used_first(&view, request.into_inner());
+        let TellImagesRequest { images, more, tagged } = sort_used_first(&view, request.into_inner());
         // A worker could fill the leader's memory with images that do not exist.
         if more && !caller.is_manager() {
             return Err(Status::permission_denied("only a manager may offer an image outside of a full image report"));
         }
         let mut places = self.places();
-        places.keep(|known| view.nodes().contains_key(known));
+        places.retain_nodes(|known| view.nodes().contains_key(known));
         match (more, images.as_slice()) {
             (false, _) => {
-                places.tell(&caller.node_id, images.into_iter());
-                places.call(&caller.node_id, tagged);
+                places.set_images(&caller.node_id, images.into_iter());
+                places.set_tags(&caller.node_id, tagged);
             }
             (true, [image]) => {
-                let is_here = places.of(image).0.contains(&&caller.node_id);
+                let is_here = places.holders_and_downloaders(image).0.contains(&&caller.node_id);
                 if !is_here {
-                    places.begin(&caller.node_id, image, now);
+                    places.start_download(&caller.node_id, image, now);
                 }
             }
             (true, _) => return Err(Status::invalid_argument("one image is offered at a time")),
@@ -136,14 +136,15 @@ impl images_server::Images for Broker {
     async fn seek(&self, request: Request<SeekImageRequest>) -> Result<Response<SeekImageResponse>, Status> {
         let node = caller(&request)?.node_id;
         let (view, image) = (self.store.view(), request.into_inner().image);
-        if !needs(&view, &node, &image) {
+        if !node_needs_image(&view, &node, &image) {
             return Err(Status::permission_denied(format!("no task of node {node} needs image {image}")));
         }
         let address_of = |id: &NodeId| view.nodes().get(id).and_then(|node| address(node).map(str::to_owned));
         let own = view.nodes().get(&node);
-        let is_like_it = |id: &NodeId| own.zip(view.nodes().get(id)).is_none_or(|(own, other)| are_alike(own, other));
+        let is_like_it =
+            |id: &NodeId| own.zip(view.nodes().get(id)).is_none_or(|(own, other)| have_same_platform(own, other));
         let is_there = |id: &NodeId| address_of(id).is_some() && is_like_it(id);
-        let found = self.places().seek(&node, &image, is_there, self.clock.instant());
+        let found = self.places().choose_sources(&node, &image, is_there, self.clock.instant());
         let source = |id: NodeId| {
             let hostname = view.nodes().get(&id)?.hostname().to_owned();
             Some(ImageSource { addr: address_of(&id)?, hostname, node_id: id.into() })
@@ -156,14 +157,14 @@ impl images_server::Images for Broker {
         request: Request<AuthorizeImageRequest>,
     ) -> Result<Response<AuthorizeImageResponse>, Status> {
         let AuthorizeImageRequest { node_id, image } = request.into_inner();
-        let allowed = needs(&self.store.view(), &node_id, &image);
+        let allowed = node_needs_image(&self.store.view(), &node_id, &image);
         Ok(Response::new(AuthorizeImageResponse { allowed }))
     }
 
     async fn list(&self, request: Request<ListImagesRequest>) -> Result<Response<ListImagesResponse>, Status> {
         let (view, sought) = (self.store.view(), request.into_inner().sought);
         if !sought.is_empty() {
-            let found = found(&view, &self.places(), &sought);
+            let found = locate_image(&view, &self.places(), &sought);
             return Ok(Response::new(ListImagesResponse { found, ..ListImagesResponse::default() }));
         }
         let images = view.services().values().map(|service| service.spec.task.container.image.rsplit_once('@'));
@@ -171,7 +172,7 @@ impl images_server::Images for Broker {
         let hostname = |id: &&NodeId| Some(name_of(view.nodes().get(*id)?).to_owned());
         let places = self.places();
         let places_of = |(name, digest): &(&str, &str)| {
-            let (here, coming) = places.of(digest);
+            let (here, coming) = places.holders_and_downloaders(digest);
             let names = |nodes: Vec<&NodeId>| {
                 let mut names: Vec<String> = nodes.iter().filter_map(hostname).collect();
                 names.sort();
@@ -259,7 +260,7 @@ mod tests {
             assert_eq!(broker.authorize(from("n3", asked)).await.unwrap().into_inner().allowed, allowed, "{node}");
         }
         let listed = broker.list(from("n1", ListImagesRequest::default())).await.unwrap().into_inner().images;
-        assert_eq!(broker.having("app:1@sha256:a"), BTreeSet::from(["n3".into()]));
+        assert_eq!(broker.nodes_with_image("app:1@sha256:a"), BTreeSet::from(["n3".into()]));
         let expected = ImagePlaces {
             name: "app:1".into(),
             digest: "sha256:a".into(),
@@ -294,12 +295,16 @@ mod tests {
         };
         assert_eq!(offer(NodeRole::Worker, &["sha256:a"]).await, tonic::Code::PermissionDenied);
         assert_eq!(offer(NodeRole::Manager, &["sha256:a", "sha256:b"]).await, tonic::Code::InvalidArgument);
-        assert_eq!(broker.places().of("sha256:a"), (vec![], vec![]));
+        assert_eq!(broker.places().holders_and_downloaders("sha256:a"), (vec![], vec![]));
         assert_eq!(offer(NodeRole::Manager, &["sha256:a"]).await, tonic::Code::Ok);
-        assert_eq!(broker.places().of("sha256:a"), (vec![], vec![&"n3".into()]));
+        assert_eq!(broker.places().holders_and_downloaders("sha256:a"), (vec![], vec![&"n3".into()]));
         broker.tell(from("n3", telling(&["sha256:a"]))).await.unwrap();
         assert_eq!(offer(NodeRole::Manager, &["sha256:a"]).await, tonic::Code::Ok);
-        assert_eq!(broker.places().of("sha256:a"), (vec![&"n3".into()], vec![]), "who has it does not get it");
+        assert_eq!(
+            broker.places().holders_and_downloaders("sha256:a"),
+            (vec![&"n3".into()], vec![]),
+            "who has it does not get it"
+        );
     }
 
     #[tokio::test]
@@ -355,7 +360,7 @@ mod tests {
         told.images.splice(..0, (0..2000).map(|number| format!("sha256:{number}")));
         broker.tell(from("n3", told)).await.unwrap();
         for (image, nodes) in [("app@sha256:a", 1), ("app@sha256:0", 1), ("app@sha256:1999", 0)] {
-            assert_eq!(broker.having(image).len(), nodes, "{image}");
+            assert_eq!(broker.nodes_with_image(image).len(), nodes, "{image}");
         }
     }
 }

@@ -28,25 +28,25 @@ use crate::executor::{Effort, ImagePeer, ImagePeers, ImageShelf, ImageSources};
 use crate::model::{NODE_PORT, NodeId};
 use crate::timing::Timing;
 use crate::transport;
-use crate::transport::{Lane, Managers, Tls};
+use crate::transport::{ConnectionKind, Managers, Tls};
 
 /// So many parts are sent at the same time.
-const SENT_MAX: usize = 64;
+const UPLOADS_MAX: usize = 64;
 /// How often the local images are polled for changes.
-const LOOK: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// In a single-node swarm no peer needs the images: they are only listed.
-const LOOK_ALONE: Duration = Duration::from_secs(30);
+const SINGLE_NODE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// After a connection to a node has timed out, pulls ask the registry first for this long: a firewall may drop the packets.
-const AVOIDED: Duration = Duration::from_secs(300);
+const AVOID_PERIOD: Duration = Duration::from_secs(300);
 /// Longest wait for a connection to another node, milliseconds before they are scaled.
-const REACH_MS: u64 = 2000;
+const CONNECT_TIMEOUT_MS: u64 = 2000;
 /// How long the last sources of an image are retried, and the pause between attempts; milliseconds before they are scaled.
 const RETRY_MS: u64 = 10_000;
 const RETRY_PAUSE_MS: u64 = 500;
 
 /// What a node needs for it. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Exchange {
+pub(crate) struct ImageExchange {
     shared: Arc<Shared>,
 }
 
@@ -63,7 +63,7 @@ struct Shared {
     sending: Arc<Semaphore>,
 }
 
-impl Exchange {
+impl ImageExchange {
     /// For the images of `shelf`, with this node's certificate.
     pub(crate) fn new(
         shelf: Arc<dyn ImageShelf>,
@@ -72,7 +72,7 @@ impl Exchange {
         timing: Timing,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        let (avoided, told, sending) = (Mutex::default(), Mutex::default(), Arc::new(Semaphore::new(SENT_MAX)));
+        let (avoided, told, sending) = (Mutex::default(), Mutex::default(), Arc::new(Semaphore::new(UPLOADS_MAX)));
         Self { shared: Arc::new(Shared { shelf, managers, tls, timing, clock, avoided, told, sending }) }
     }
 
@@ -99,7 +99,7 @@ impl Exchange {
             // Cancel safe: the next agent reports to the leader again.
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = self.keep_telling(session) => {}
+                () = self.run_image_reporter(session) => {}
             }
         };
         if let (Err(error), ()) = tokio::join!(serving, telling) {
@@ -110,7 +110,7 @@ impl Exchange {
         }
     }
 
-    async fn keep_telling(&self, mut session: watch::Receiver<Option<SessionMessage>>) {
+    async fn run_image_reporter(&self, mut session: watch::Receiver<Option<SessionMessage>>) {
         loop {
             // Another leader begins with another session.
             let of = |now: &SessionMessage| now.session_id.clone();
@@ -118,21 +118,24 @@ impl Exchange {
             let Ok(Some(leader)) = leader else { return };
             let now = (leader, self.shared.shelf.images().await);
             // Noted before: whatever the leader forgets meanwhile is told again.
-            let before = self.shared.told().replace(now.clone());
-            if before.as_ref() != Some(&now) && !self.tell(now.1).await {
-                *self.shared.told() = None;
+            let before = self.shared.last_report().replace(now.clone());
+            if before.as_ref() != Some(&now) && !self.report_images(now.1).await {
+                *self.shared.last_report() = None;
             }
-            rest(&self.shared.clock, &mut session).await;
+            wait_for_next_poll(&self.shared.clock, &mut session).await;
         }
     }
 
     /// Whether the leader accepted the report, or does not support reports.
-    async fn tell(&self, request: TellImagesRequest) -> bool {
-        let told = async { self.shared.answer(self.shared.leader().await?.tell(request)).await };
+    async fn report_images(&self, request: TellImagesRequest) -> bool {
+        let told = async { self.shared.call_with_timeout(self.shared.leader().await?.tell(request)).await };
         match told.await {
             Ok(_) => true,
             Err(status) => {
-                tracing::debug!(reason = transport::explain(&status), "cannot report the local images to the leader");
+                tracing::debug!(
+                    reason = transport::describe_status(&status),
+                    "cannot report the local images to the leader"
+                );
                 status.code() == Code::Unimplemented
             }
         }
@@ -140,13 +143,13 @@ impl Exchange {
 }
 
 /// Returns when it is time to look again: for a node that was alone, as soon as another has joined.
-async fn rest(clock: &Arc<dyn Clock>, session: &mut watch::Receiver<Option<SessionMessage>>) {
+async fn wait_for_next_poll(clock: &Arc<dyn Clock>, session: &mut watch::Receiver<Option<SessionMessage>>) {
     let has_company = |now: &Option<SessionMessage>| now.as_ref().is_some_and(|now| !now.is_alone);
     if has_company(&session.borrow()) {
-        clock.sleep(LOOK).await;
+        clock.sleep(POLL_INTERVAL).await;
     } else {
         // The node keeps the sender for as long as this runs.
-        let _ = clock.limit(LOOK_ALONE, session.wait_for(has_company)).await;
+        let _ = clock.timeout(SINGLE_NODE_POLL_INTERVAL, session.wait_for(has_company)).await;
     }
 }
 
@@ -163,19 +166,19 @@ async fn listen(addr: SocketAddr, clock: &dyn Clock) -> TcpListener {
                 }
             }
         }
-        clock.sleep(LOOK).await;
+        clock.sleep(POLL_INTERVAL).await;
     }
 }
 
 impl Shared {
     async fn leader(&self) -> Result<ImagesClient<Channel>, Status> {
-        let channel = self.managers.channel(Lane::Calls).await;
+        let channel = self.managers.channel(ConnectionKind::Calls).await;
         Ok(ImagesClient::new(channel.map_err(|error| Status::unavailable(error.to_string()))?))
     }
 
     /// What the leader answers, if it does so in time.
-    async fn answer<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
-        let answer = self.clock.limit(self.timing.connect(), call).await;
+    async fn call_with_timeout<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
+        let answer = self.clock.timeout(self.timing.connect_timeout(), call).await;
         answer.map_err(|_| Status::deadline_exceeded("the manager did not answer in time"))?.map(Response::into_inner)
     }
 
@@ -183,14 +186,14 @@ impl Shared {
         self.avoided.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn told(&self) -> MutexGuard<'_, Option<(String, TellImagesRequest)>> {
+    fn last_report(&self) -> MutexGuard<'_, Option<(String, TellImagesRequest)>> {
         self.told.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn is_avoided(&self, node: &NodeId) -> bool {
         let now = self.clock.instant();
         let mut avoided = self.avoided();
-        avoided.retain(|_, since| now.saturating_duration_since(*since) < AVOIDED);
+        avoided.retain(|_, since| now.saturating_duration_since(*since) < AVOID_PERIOD);
         avoided.contains_key(node)
     }
 
@@ -205,7 +208,7 @@ impl Shared {
             return Err(failure("a recent connection timed out"));
         }
         let connecting = transport::channel_to_node(SocketAddr::new(ip, NODE_PORT), &node, &self.tls, self.timing);
-        let channel = match self.clock.limit(self.timing.scale(REACH_MS), connecting).await {
+        let channel = match self.clock.timeout(self.timing.scale(CONNECT_TIMEOUT_MS), connecting).await {
             Ok(connected) => connected.map_err(|error| failure(&crate::error::chain(&error)))?,
             Err(timeout) => {
                 self.avoided().insert(node, self.clock.instant());
@@ -213,20 +216,20 @@ impl Shared {
             }
         };
         self.avoided().remove(&node);
-        let (clock, patience) = (self.clock.clone(), self.timing.request());
+        let (clock, patience) = (self.clock.clone(), self.timing.request_timeout());
         Ok(Arc::new(Peer { node, image: image.to_owned(), channel, clock, patience, received: Arc::default() }))
     }
 
     /// Asks the leader which nodes have an image.
     async fn locate(&self, image: &str) -> Vec<ImageSource> {
         let request = SeekImageRequest { image: image.to_owned() };
-        let found = async { self.answer(self.leader().await?.seek(request)).await }.await;
+        let found = async { self.call_with_timeout(self.leader().await?.seek(request)).await }.await;
         // The leader now assumes that this node no longer has the image.
-        *self.told() = None;
+        *self.last_report() = None;
         found.map(|found| found.sources).unwrap_or_else(|status| {
             tracing::debug!(
                 image,
-                reason = transport::explain(&status),
+                reason = transport::describe_status(&status),
                 "the leader did not say which nodes have the image"
             );
             Vec::new()
@@ -235,7 +238,7 @@ impl Shared {
 }
 
 #[async_trait]
-impl ImagePeers for Exchange {
+impl ImagePeers for ImageExchange {
     async fn seek(&self, image: &str) -> Vec<Arc<dyn ImagePeer>> {
         self.sources(image, Effort::Quick).await.peers
     }
@@ -266,7 +269,7 @@ impl ImagePeers for Exchange {
 }
 
 #[tonic::async_trait]
-impl Layers for Exchange {
+impl Layers for ImageExchange {
     type FetchStream = BoxStream<'static, Result<LayerPart, Status>>;
 
     async fn fetch(&self, request: Request<FetchLayerRequest>) -> Result<Response<Self::FetchStream>, Status> {
@@ -276,7 +279,7 @@ impl Layers for Exchange {
         let place = self.shared.sending.clone().try_acquire_owned();
         let place = place.map_err(|_| Status::resource_exhausted("this node serves too many others"))?;
         let asked = AuthorizeImageRequest { node_id: caller.node_id.to_string(), image: image.clone() };
-        if !self.shared.answer(self.shared.leader().await?.authorize(asked)).await?.allowed {
+        if !self.shared.call_with_timeout(self.shared.leader().await?.authorize(asked)).await?.allowed {
             return Err(Status::permission_denied(format!("no task of node {} needs image {image}", caller.node_id)));
         }
         let parts = self.shared.shelf.part(&image, &digest).map(move |part| {
@@ -293,42 +296,42 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::env::HandClock;
+    use crate::env::ManualClock;
 
     #[tokio::test]
     async fn a_port_that_cannot_be_had_yet_is_listened_on_later() {
-        let clock = HandClock::at(1);
+        let clock = ManualClock::starting_at(1);
         let taken = TcpListener::bind("127.0.0.77:0").await.unwrap();
         let addr = taken.local_addr().unwrap();
         let mut listening = Box::pin(listen(addr, &clock));
         assert!((&mut listening).now_or_never().is_none());
         drop(taken);
-        clock.advance(LOOK);
+        clock.advance(POLL_INTERVAL);
         assert_eq!(listening.await.local_addr().unwrap(), addr);
     }
 
     #[tokio::test]
     async fn packets_with_images_fit_through_tunnels() {
-        let listener = listen("127.0.0.1:0".parse().unwrap(), &HandClock::at(1)).await;
+        let listener = listen("127.0.0.1:0".parse().unwrap(), &ManualClock::starting_at(1)).await;
         let caller = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         assert!(socket2::SockRef::from(&caller).tcp_mss().unwrap() <= 1220);
     }
 
     #[test]
     fn a_node_that_was_alone_looks_for_images_as_soon_as_another_joins() {
-        let hands = HandClock::at(1);
+        let hands = ManualClock::starting_at(1);
         let clock: Arc<dyn Clock> = Arc::new(hands.clone());
         let told = |is_alone| Some(SessionMessage { is_alone, ..SessionMessage::default() });
         let (sender, mut session) = watch::channel(told(true));
-        let mut resting = Box::pin(rest(&clock, &mut session));
+        let mut resting = Box::pin(wait_for_next_poll(&clock, &mut session));
         assert!((&mut resting).now_or_never().is_none());
-        hands.advance(LOOK);
+        hands.advance(POLL_INTERVAL);
         assert!((&mut resting).now_or_never().is_none(), "nobody waits for its images");
         sender.send_replace(told(false));
         assert!(resting.now_or_never().is_some());
-        let mut resting = Box::pin(rest(&clock, &mut session));
+        let mut resting = Box::pin(wait_for_next_poll(&clock, &mut session));
         assert!((&mut resting).now_or_never().is_none());
-        hands.advance(LOOK);
+        hands.advance(POLL_INTERVAL);
         assert!(resting.now_or_never().is_some());
     }
 }

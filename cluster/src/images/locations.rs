@@ -14,9 +14,9 @@ pub(super) const IMAGES_MAX: usize = 500;
 /// So many nodes are named to one that looks for an image.
 const SOURCES_MAX: usize = 3;
 /// A node serves so many others before the next is asked: so each has its share, and no long row waits for another.
-const SHARE: usize = 3;
+const DOWNLOADERS_PER_SOURCE: usize = 3;
 /// A download that started this long ago has finished or been abandoned.
-const PATIENCE: Duration = Duration::from_secs(900);
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(900);
 /// Reported digests longer than this are ignored.
 const DIGEST_LENGTH_MAX: usize = 200;
 /// Reported tagged images with a larger encoding are ignored.
@@ -24,25 +24,25 @@ const TAGGED_BYTES_MAX: usize = 2000;
 
 /// Nodes and images. Images are known by the digests of their manifests, or of their indexes.
 #[derive(Debug, Default)]
-pub(super) struct Places {
+pub(super) struct ImageLocations {
     here: BTreeMap<NodeId, BTreeSet<String>>,
     /// Those of them that go by a tag there which no registry is known to have had.
     tagged: BTreeMap<NodeId, Vec<ImagePlaces>>,
     /// By image: the nodes that are fetching it, in order of arrival.
-    coming: BTreeMap<String, Vec<Coming>>,
+    coming: BTreeMap<String, Vec<Download>>,
 }
 
 #[derive(Debug)]
-struct Coming {
+struct Download {
     node: NodeId,
     since: Instant,
     /// The sources, best first; empty for the registry.
     from: Vec<NodeId>,
 }
 
-impl Places {
+impl ImageLocations {
     /// A node has these images and no other.
-    pub(super) fn tell(&mut self, node: &NodeId, images: impl Iterator<Item = String>) {
+    pub(super) fn set_images(&mut self, node: &NodeId, images: impl Iterator<Item = String>) {
         let images = images.filter(|image| image.len() <= DIGEST_LENGTH_MAX).take(IMAGES_MAX);
         let images: BTreeSet<String> = images.collect();
         self.coming.retain(|image, nodes| {
@@ -53,7 +53,7 @@ impl Places {
     }
 
     /// Replaces the tagged images of a node.
-    pub(super) fn call(&mut self, node: &NodeId, mut tagged: Vec<ImagePlaces>) {
+    pub(super) fn set_tags(&mut self, node: &NodeId, mut tagged: Vec<ImagePlaces>) {
         tagged.retain(|image| image.encoded_len() <= TAGGED_BYTES_MAX);
         tagged.truncate(IMAGES_MAX);
         tagged.shrink_to_fit();
@@ -61,7 +61,7 @@ impl Places {
     }
 
     /// What a node has of an image, by a tag or by its digest: the digest, and what the node says that it is made for.
-    pub(super) fn sought<'a>(&'a self, node: &NodeId, name: &'a str) -> Option<(&'a str, &'a [Platform])> {
+    pub(super) fn find_on_node<'a>(&'a self, node: &NodeId, name: &'a str) -> Option<(&'a str, &'a [Platform])> {
         let by_digest = digest_of(name);
         let is_it = |image: &&ImagePlaces| match by_digest {
             Some(digest) => image.digest == digest,
@@ -74,7 +74,7 @@ impl Places {
     }
 
     /// Forgets the nodes that are gone.
-    pub(super) fn keep(&mut self, is_known: impl Fn(&NodeId) -> bool) {
+    pub(super) fn retain_nodes(&mut self, is_known: impl Fn(&NodeId) -> bool) {
         self.here.retain(|node, _| is_known(node));
         self.tagged.retain(|node, _| is_known(node));
     }
@@ -84,7 +84,7 @@ impl Places {
     ///
     /// **A node is never sent to one that waits for it**, directly or indirectly: they would deadlock, and none would
     /// ask the registry.
-    pub(super) fn seek(
+    pub(super) fn choose_sources(
         &mut self,
         node: &NodeId,
         image: &str,
@@ -94,7 +94,7 @@ impl Places {
         if let Some(images) = self.here.get_mut(node) {
             images.remove(image);
         }
-        let place = self.begin(node, image, now);
+        let place = self.start_download(node, image, now);
         let Some(coming) = self.coming.get_mut(image) else { return Vec::new() };
         let burden = |other: &NodeId| {
             coming.iter().filter(|known| known.node != *node && known.from.first() == Some(other)).count()
@@ -106,7 +106,7 @@ impl Places {
         let mut found: Vec<(usize, NodeId)> = found.map(|other| (burden(other), other.clone())).collect();
         // At equal load, nodes that have the image come before those that are fetching it, and earlier downloads before
         // later ones.
-        found.sort_by_key(|(burden, _)| burden / SHARE);
+        found.sort_by_key(|(burden, _)| burden / DOWNLOADERS_PER_SOURCE);
         let sources: Vec<NodeId> = found.into_iter().map(|(_, other)| other).take(SOURCES_MAX).collect();
         if let Some(own) = coming.get_mut(place) {
             own.from.clone_from(&sources);
@@ -115,29 +115,29 @@ impl Places {
     }
 
     /// The nodes that have an image, and those that are fetching it.
-    pub(super) fn of(&self, image: &str) -> (Vec<&NodeId>, Vec<&NodeId>) {
+    pub(super) fn holders_and_downloaders(&self, image: &str) -> (Vec<&NodeId>, Vec<&NodeId>) {
         let here = self.here.iter().filter(|(_, images)| images.contains(image)).map(|(node, _)| node);
         let coming = self.coming.get(image).into_iter().flatten().map(|coming| &coming.node);
         (here.collect(), coming.collect())
     }
 
     /// Records that a node is fetching an image, or is about to report it. Returns its position among the downloaders.
-    pub(super) fn begin(&mut self, node: &NodeId, image: &str, now: Instant) -> usize {
+    pub(super) fn start_download(&mut self, node: &NodeId, image: &str, now: Instant) -> usize {
         self.coming.retain(|_, nodes| {
-            nodes.retain(|coming| now.saturating_duration_since(coming.since) < PATIENCE);
+            nodes.retain(|coming| now.saturating_duration_since(coming.since) < DOWNLOAD_TIMEOUT);
             !nodes.is_empty()
         });
         let coming = self.coming.entry(image.to_owned()).or_default();
         if let Some(place) = coming.iter().position(|known| known.node == *node) {
             return place;
         }
-        coming.push(Coming { node: node.clone(), since: now, from: Vec::new() });
+        coming.push(Download { node: node.clone(), since: now, from: Vec::new() });
         coming.len() - 1
     }
 }
 
 /// The nodes that wait for a node, directly or indirectly.
-fn waiting_for<'a>(coming: &'a [Coming], node: &'a NodeId) -> BTreeSet<&'a NodeId> {
+fn waiting_for<'a>(coming: &'a [Download], node: &'a NodeId) -> BTreeSet<&'a NodeId> {
     let (mut waiting, mut asked) = (BTreeSet::new(), vec![node]);
     while let Some(source) = asked.pop() {
         let direct = coming.iter().filter(|known| known.from.contains(source)).map(|known| &known.node);
@@ -158,57 +158,68 @@ mod tests {
 
     #[test]
     fn one_node_asks_the_registry_and_the_others_each_other() {
-        let (mut places, now) = (Places::default(), Instant::now());
-        let first: Vec<NodeId> =
-            (0..40).filter_map(|node| places.seek(&id(node), IMAGE, |_| true, now).first().cloned()).collect();
+        let (mut places, now) = (ImageLocations::default(), Instant::now());
+        let first: Vec<NodeId> = (0..40)
+            .filter_map(|node| places.choose_sources(&id(node), IMAGE, |_| true, now).first().cloned())
+            .collect();
         assert_eq!(first.len(), 39);
         let most = (0..40).map(|node| first.iter().filter(|source| **source == id(node)).count()).max();
-        assert!(most <= Some(SHARE), "nobody serves them all: {first:?}");
-        assert!(places.seek(&id(0), IMAGE, |_| true, now).is_empty(), "who comes again waits for nobody behind him");
-        assert_eq!(places.seek(&id(1), IMAGE, |_| true, now), [id(0)]);
-        assert_eq!(places.seek(&id(2), IMAGE, |node| *node != id(0), now), [id(1)], "who is away is asked for nothing");
+        assert!(most <= Some(DOWNLOADERS_PER_SOURCE), "nobody serves them all: {first:?}");
+        assert!(
+            places.choose_sources(&id(0), IMAGE, |_| true, now).is_empty(),
+            "a repeated request does not wait for later ones"
+        );
+        assert_eq!(places.choose_sources(&id(1), IMAGE, |_| true, now), [id(0)]);
+        assert_eq!(
+            places.choose_sources(&id(2), IMAGE, |node| *node != id(0), now),
+            [id(1)],
+            "who is away is asked for nothing"
+        );
     }
 
     #[test]
     fn who_has_an_image_is_asked_until_he_says_otherwise() {
-        let (mut places, now) = (Places::default(), Instant::now());
-        places.seek(&id(1), IMAGE, |_| true, now);
-        places.tell(&id(1), [IMAGE.to_owned(), "sha256:2".to_owned()].into_iter());
-        assert_eq!(places.of(IMAGE), (vec![&id(1)], vec![]));
-        assert_eq!(places.seek(&id(0), IMAGE, |_| true, now), [id(1)]);
-        assert_eq!(places.of(IMAGE), (vec![&id(1)], vec![&id(0)]));
+        let (mut places, now) = (ImageLocations::default(), Instant::now());
+        places.choose_sources(&id(1), IMAGE, |_| true, now);
+        places.set_images(&id(1), [IMAGE.to_owned(), "sha256:2".to_owned()].into_iter());
+        assert_eq!(places.holders_and_downloaders(IMAGE), (vec![&id(1)], vec![]));
+        assert_eq!(places.choose_sources(&id(0), IMAGE, |_| true, now), [id(1)]);
+        assert_eq!(places.holders_and_downloaders(IMAGE), (vec![&id(1)], vec![&id(0)]));
         // It was removed there, and is wanted again.
-        assert!(places.seek(&id(1), IMAGE, |_| true, now).is_empty(), "the other waits for him");
-        places.tell(&id(1), std::iter::empty());
-        places.keep(|node| *node != id(1));
-        assert!(places.seek(&id(2), "sha256:2", |_| true, now).is_empty());
-        assert!(places.seek(&id(3), IMAGE, |_| true, now + PATIENCE).is_empty(), "the others have given up");
+        assert!(places.choose_sources(&id(1), IMAGE, |_| true, now).is_empty(), "the other waits for it");
+        places.set_images(&id(1), std::iter::empty());
+        places.retain_nodes(|node| *node != id(1));
+        assert!(places.choose_sources(&id(2), "sha256:2", |_| true, now).is_empty());
+        assert!(
+            places.choose_sources(&id(3), IMAGE, |_| true, now + DOWNLOAD_TIMEOUT).is_empty(),
+            "the others have given up"
+        );
     }
 
     #[test]
     fn nobody_waits_for_a_node_that_waits_for_him() {
-        let (mut places, now) = (Places::default(), Instant::now());
+        let (mut places, now) = (ImageLocations::default(), Instant::now());
         let image = || [IMAGE.to_owned()].into_iter();
-        places.tell(&id(8), image());
-        places.tell(&id(9), image());
-        assert_eq!(places.seek(&id(0), IMAGE, |_| true, now), [id(8), id(9)]);
-        assert_eq!(places.seek(&id(1), IMAGE, |node| *node == id(0), now), [id(0)]);
+        places.set_images(&id(8), image());
+        places.set_images(&id(9), image());
+        assert_eq!(places.choose_sources(&id(0), IMAGE, |_| true, now), [id(8), id(9)]);
+        assert_eq!(places.choose_sources(&id(1), IMAGE, |node| *node == id(0), now), [id(0)]);
         // Both have lost it. Whoever is only asked second is waited for, too.
-        assert_eq!(places.seek(&id(9), IMAGE, |_| true, now), [id(8)]);
-        assert!(places.seek(&id(8), IMAGE, |_| true, now).is_empty(), "all of them wait for him");
+        assert_eq!(places.choose_sources(&id(9), IMAGE, |_| true, now), [id(8)]);
+        assert!(places.choose_sources(&id(8), IMAGE, |_| true, now).is_empty(), "all of them wait for it");
     }
 
     #[test]
     fn what_is_no_digest_is_not_kept() {
-        let (mut places, long) = (Places::default(), "a".repeat(DIGEST_LENGTH_MAX + 1));
-        places.tell(&id(1), [long.clone(), IMAGE.to_owned()].into_iter());
-        assert_eq!(places.of(&long), (vec![], vec![]));
-        assert_eq!(places.of(IMAGE), (vec![&id(1)], vec![]));
+        let (mut places, long) = (ImageLocations::default(), "a".repeat(DIGEST_LENGTH_MAX + 1));
+        places.set_images(&id(1), [long.clone(), IMAGE.to_owned()].into_iter());
+        assert_eq!(places.holders_and_downloaders(&long), (vec![], vec![]));
+        assert_eq!(places.holders_and_downloaders(IMAGE), (vec![&id(1)], vec![]));
     }
 
     #[test]
     fn an_image_is_found_by_what_a_node_calls_it_while_it_is_there() {
-        let (mut places, long) = (Places::default(), "a".repeat(TAGGED_BYTES_MAX));
+        let (mut places, long) = (ImageLocations::default(), "a".repeat(TAGGED_BYTES_MAX));
         let platforms = vec![Platform { architecture: "arm64".into(), os: "linux".into() }];
         let called = |name: &str| ImagePlaces {
             name: name.to_owned(),
@@ -216,25 +227,25 @@ mod tests {
             platforms: platforms.clone(),
             ..ImagePlaces::default()
         };
-        places.call(&id(1), vec![called("app:1"), called(&long)]);
-        assert_eq!(places.sought(&id(1), "app:1"), None, "it does not have it");
+        places.set_tags(&id(1), vec![called("app:1"), called(&long)]);
+        assert_eq!(places.find_on_node(&id(1), "app:1"), None, "it does not have it");
         for node in [1, 2] {
-            places.tell(&id(node), [IMAGE.to_owned()].into_iter());
+            places.set_images(&id(node), [IMAGE.to_owned()].into_iter());
         }
-        assert_eq!(places.sought(&id(1), "app:1"), Some((IMAGE, platforms.as_slice())));
-        assert_eq!(places.sought(&id(1), &format!("other@{IMAGE}")), Some((IMAGE, platforms.as_slice())));
-        assert_eq!(places.sought(&id(1), &long), None);
-        assert_eq!(places.sought(&id(2), "app:1"), None);
-        assert_eq!(places.sought(&id(2), &format!("app:1@{IMAGE}")), Some((IMAGE, [].as_slice())));
-        places.keep(|node| *node != id(1));
-        assert_eq!(places.sought(&id(1), "app:1"), None);
+        assert_eq!(places.find_on_node(&id(1), "app:1"), Some((IMAGE, platforms.as_slice())));
+        assert_eq!(places.find_on_node(&id(1), &format!("other@{IMAGE}")), Some((IMAGE, platforms.as_slice())));
+        assert_eq!(places.find_on_node(&id(1), &long), None);
+        assert_eq!(places.find_on_node(&id(2), "app:1"), None);
+        assert_eq!(places.find_on_node(&id(2), &format!("app:1@{IMAGE}")), Some((IMAGE, [].as_slice())));
+        places.retain_nodes(|node| *node != id(1));
+        assert_eq!(places.find_on_node(&id(1), "app:1"), None);
     }
 
     #[test]
     fn an_image_that_was_loaded_is_found_before_its_node_tells_of_it() {
-        let (mut places, now) = (Places::default(), Instant::now());
-        places.begin(&id(7), IMAGE, now);
-        places.tell(&id(7), std::iter::empty());
-        assert_eq!(places.seek(&id(1), IMAGE, |_| true, now), [id(7)]);
+        let (mut places, now) = (ImageLocations::default(), Instant::now());
+        places.start_download(&id(7), IMAGE, now);
+        places.set_images(&id(7), std::iter::empty());
+        assert_eq!(places.choose_sources(&id(1), IMAGE, |_| true, now), [id(7)]);
     }
 }

@@ -17,7 +17,7 @@ mod locations;
 mod peer;
 
 pub(crate) use broker::Broker;
-pub(crate) use exchange::Exchange;
+pub(crate) use exchange::ImageExchange;
 
 /// The digest to which a task's image is pinned. One that is not means another image at any time, and is no business of the
 /// other nodes'.

@@ -35,12 +35,12 @@ pub(super) struct Peer {
 type Reading = (Peer, Streaming<LayerPart>);
 
 impl Peer {
-    async fn heard<T>(&self, answer: impl Future<Output = Result<T, Status>>) -> io::Result<T> {
+    async fn with_idle_timeout<T>(&self, answer: impl Future<Output = Result<T, Status>>) -> io::Result<T> {
         let mut answer = pin!(answer);
         loop {
             let before = self.received.load(Ordering::Relaxed);
-            if let Ok(answer) = self.clock.limit(self.patience, answer.as_mut()).await {
-                return answer.map_err(|status| io::Error::other(transport::explain(&status)));
+            if let Ok(answer) = self.clock.timeout(self.patience, answer.as_mut()).await {
+                return answer.map_err(|status| io::Error::other(transport::describe_status(&status)));
             }
             if self.received.load(Ordering::Relaxed) == before {
                 return Err(io::Error::new(
@@ -57,15 +57,15 @@ impl ImagePeer for Peer {
         let request = FetchLayerRequest { image: self.image.clone(), digest: digest.to_owned() };
         let (peer, mut client) = (self.clone(), LayersClient::new(self.channel.clone()));
         let asking = async move {
-            let pieces = peer.heard(client.fetch(request)).await?.into_inner();
-            Ok::<_, io::Error>(stream::try_unfold((peer, pieces), next))
+            let pieces = peer.with_idle_timeout(client.fetch(request)).await?.into_inner();
+            Ok::<_, io::Error>(stream::try_unfold((peer, pieces), next_chunk))
         };
         stream::once(asking).try_flatten().boxed()
     }
 }
 
-async fn next((peer, mut pieces): Reading) -> io::Result<Option<(Bytes, Reading)>> {
-    let piece = peer.heard(pieces.message()).await?;
+async fn next_chunk((peer, mut pieces): Reading) -> io::Result<Option<(Bytes, Reading)>> {
+    let piece = peer.with_idle_timeout(pieces.message()).await?;
     peer.received.fetch_add(piece.as_ref().map_or(0, |piece| piece.data.len()), Ordering::Relaxed);
     Ok(piece.map(|piece| (piece.data, (peer, pieces))))
 }
@@ -75,15 +75,15 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::env::HandClock;
+    use crate::env::ManualClock;
 
     #[tokio::test]
     async fn a_node_is_not_silent_while_it_sends_another_part() {
-        let (hands, patience) = (HandClock::at(1), Duration::from_secs(10));
+        let (hands, patience) = (ManualClock::starting_at(1), Duration::from_secs(10));
         let channel = Channel::from_static("http://node").connect_lazy();
         let clock = Arc::new(hands.clone());
         let peer = Peer { node: "n".into(), image: String::new(), channel, clock, patience, received: Arc::default() };
-        let mut waiting = Box::pin(peer.heard(std::future::pending::<Result<(), Status>>()));
+        let mut waiting = Box::pin(peer.with_idle_timeout(std::future::pending::<Result<(), Status>>()));
         assert!((&mut waiting).now_or_never().is_none());
         peer.received.fetch_add(1, Ordering::Relaxed);
         hands.advance(patience);

@@ -15,16 +15,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::reader::{DEPTH, Lines, News, Reader};
-use super::tunnels::{Parts, Waiting};
+use super::reader::{DEPTH, Lines, Reader, SubscriptionEvent};
+use super::tunnels::{Parts, PendingTunnel};
 use crate::api::{
     self, ListenSubscriptionsRequest, PublishLogsMessage, PublishLogsResponse, SubscriptionMessage, TunnelPart,
 };
-use crate::env::{Clock, Surroundings};
+use crate::env::{AgentEnv, Clock};
 use crate::error::Error;
-use crate::model::{LogAnswer, LogOptions, NodeId, TaskId};
+use crate::model::{LogBatch, LogOptions, NodeId, TaskId};
 use crate::store::Store;
-use crate::streams::Streams;
+use crate::streams::StreamTasks;
 use crate::transport::Caller;
 
 /// Requests buffered per node: a reader that ends sends one for each task that it followed.
@@ -50,25 +50,25 @@ pub(crate) struct LogBroker {
 
 pub(super) struct Shared {
     pub(super) store: Arc<dyn Store>,
-    pub(super) surroundings: Surroundings,
+    pub(super) surroundings: AgentEnv,
     pub(super) stop: CancellationToken,
-    streams: Streams,
+    streams: StreamTasks,
     nodes: Mutex<BTreeMap<NodeId, Listener>>,
     listeners: AtomicU64,
     /// By subscription.
-    readers: Mutex<BTreeMap<String, mpsc::Sender<News>>>,
+    readers: Mutex<BTreeMap<String, mpsc::Sender<SubscriptionEvent>>>,
     /// By order.
-    tunnels: Mutex<BTreeMap<String, Waiting>>,
+    tunnels: Mutex<BTreeMap<String, PendingTunnel>>,
 }
 
 impl LogBroker {
     /// A broker over `store`, for as long as this manager leads (until `stop`).
-    pub(crate) fn new(store: Arc<dyn Store>, surroundings: Surroundings, stop: CancellationToken) -> Self {
+    pub(crate) fn new(store: Arc<dyn Store>, surroundings: AgentEnv, stop: CancellationToken) -> Self {
         Self {
             shared: Arc::new(Shared {
                 store,
                 stop,
-                streams: Streams::new(surroundings.clock.clone()),
+                streams: StreamTasks::new(surroundings.clock.clone()),
                 surroundings,
                 nodes: Mutex::default(),
                 listeners: AtomicU64::default(),
@@ -107,12 +107,12 @@ impl LogBroker {
     }
 
     /// The way for orders to a node whose agent listens.
-    pub(super) fn orders_to(&self, node: &NodeId) -> Option<NodeSender> {
+    pub(super) fn node_sender(&self, node: &NodeId) -> Option<NodeSender> {
         self.shared.nodes().get(node).map(|listener| listener.sender.clone())
     }
 
     /// Clients whose tunnel the node has yet to open, by order.
-    pub(super) fn waiting(&self) -> MutexGuard<'_, BTreeMap<String, Waiting>> {
+    pub(super) fn pending_tunnels(&self) -> MutexGuard<'_, BTreeMap<String, PendingTunnel>> {
         self.shared.tunnels.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -151,7 +151,7 @@ impl Shared {
     }
 
     /// Where the news of each subscription goes.
-    pub(super) fn readers(&self) -> MutexGuard<'_, BTreeMap<String, mpsc::Sender<News>>> {
+    pub(super) fn readers(&self) -> MutexGuard<'_, BTreeMap<String, mpsc::Sender<SubscriptionEvent>>> {
         self.readers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -204,7 +204,7 @@ impl api::log_broker_server::LogBroker for LogBroker {
         let outcome = self.relay(&caller.node_id, &mut stream, &mut unfinished).await;
         if let Some(reader) = unfinished {
             // It may be gone.
-            let _ = reader.send(News::Broken).await;
+            let _ = reader.send(SubscriptionEvent::Broken).await;
         }
         outcome.map(|()| Response::new(PublishLogsResponse {}))
     }
@@ -219,7 +219,7 @@ impl api::log_broker_server::LogBroker for LogBroker {
 }
 
 /// Returns when the reader of what is being sent is gone.
-async fn abandoned(reader: Option<&mpsc::Sender<News>>) {
+async fn wait_for_reader_closed(reader: Option<&mpsc::Sender<SubscriptionEvent>>) {
     match reader {
         Some(reader) => reader.closed().await,
         None => std::future::pending().await,
@@ -237,17 +237,17 @@ impl LogBroker {
         &self,
         node: &NodeId,
         stream: &mut Streaming<PublishLogsMessage>,
-        unfinished: &mut Option<mpsc::Sender<News>>,
+        unfinished: &mut Option<mpsc::Sender<SubscriptionEvent>>,
     ) -> Result<(), Status> {
         let gone = || Status::cancelled("the log reader has disconnected");
         loop {
             let message = tokio::select! {
                 () = self.shared.stop.cancelled() => return Err(Status::aborted("this manager no longer leads")),
-                () = abandoned(unfinished.as_ref()) => return Err(gone()),
+                () = wait_for_reader_closed(unfinished.as_ref()) => return Err(gone()),
                 message = stream.message() => message?,
             };
             let Some(message) = message else { return Ok(()) };
-            let LogAnswer { id: subscription, mut lines, end } = message.into();
+            let LogBatch { id: subscription, mut lines, end } = message.into();
             // An older release takes a tunnel request for a subscription without tasks: fail the waiting client.
             self.refuse_tunnel(node, &subscription);
             let reader = self.shared.readers().get(&subscription).cloned().ok_or_else(gone)?;
@@ -257,11 +257,11 @@ impl LogBroker {
             lines.retain(|line| view.tasks().get(&line.task_id).is_some_and(|task| task.node_id == *node));
             lines.iter_mut().for_each(|line| line.node_id = node.clone());
             if !lines.is_empty() {
-                reader.send(News::Lines(lines)).await.map_err(|_| gone())?;
+                reader.send(SubscriptionEvent::Lines(lines)).await.map_err(|_| gone())?;
             }
             if let Some(error) = end {
                 *unfinished = None;
-                reader.send(News::Done(error)).await.map_err(|_| gone())?;
+                reader.send(SubscriptionEvent::Done(error)).await.map_err(|_| gone())?;
                 return Ok(());
             }
         }
@@ -272,7 +272,7 @@ impl LogBroker {
 mod tests {
     use super::*;
     use crate::api::StoreAction;
-    use crate::model::{LogOrder, Service, Task, TaskState, TaskStatus};
+    use crate::model::{BrokerRequest, Service, Task, TaskState, TaskStatus};
     use crate::store::{MemoryStore, create};
 
     type Orders = mpsc::Receiver<Result<SubscriptionMessage, Status>>;
@@ -287,20 +287,26 @@ mod tests {
         let store = Arc::new(MemoryStore::new());
         tasks.push(create(Service { id: "s".into(), ..Service::default() }));
         store.propose(tasks).await.unwrap();
-        let broker = LogBroker::new(store, Surroundings::system(), CancellationToken::new());
+        let broker = LogBroker::new(store, AgentEnv::system(), CancellationToken::new());
         let (sender, mut orders) = mpsc::channel(NODE_DEPTH);
         broker.shared.nodes().insert("n".into(), Listener { sender, cut: CancellationToken::new(), number: 0 });
         let options = LogOptions { follow: true, tail: Some(0), ..LogOptions::default() };
         let lines = broker.service_logs("s", options, BTreeMap::new()).unwrap();
         asked(&mut orders).await;
-        assert!(broker.shared.readers().values().all(|reader| reader.try_send(News::Done(String::new())).is_ok()));
+        assert!(
+            broker
+                .shared
+                .readers()
+                .values()
+                .all(|reader| reader.try_send(SubscriptionEvent::Done(String::new())).is_ok())
+        );
         (broker, lines, orders)
     }
 
     /// The tasks and the tail of the next order.
     async fn asked(orders: &mut Orders) -> (Vec<TaskId>, Option<u64>) {
-        match LogOrder::from(orders.recv().await.unwrap().unwrap()) {
-            LogOrder::Read { task_ids, options, .. } => (task_ids, options.tail),
+        match BrokerRequest::from(orders.recv().await.unwrap().unwrap()) {
+            BrokerRequest::Read { task_ids, options, .. } => (task_ids, options.tail),
             _ => (Vec::new(), None),
         }
     }

@@ -7,5 +7,5 @@ mod tunnels;
 pub(crate) use broker::LogBroker;
 #[cfg(test)]
 pub(crate) use broker::NODE_DEPTH;
-pub(crate) use reader::Said;
+pub(crate) use reader::LogOutput;
 pub(crate) use tunnels::Parts;

@@ -15,35 +15,35 @@ use tokio::sync::mpsc;
 
 use super::broker::{Listener, Shared};
 use crate::error::Error;
-use crate::model::{LogOptions, LogOrder, NodeId, TaskId, TaskLine, TaskState};
+use crate::model::{BrokerRequest, LogOptions, NodeId, TaskId, TaskLine, TaskState};
 use crate::store::View;
 
 /// Messages on their way to a reader, and from each node; the nodes wait when it is slow.
 pub(super) const DEPTH: usize = 16;
 /// How often to check that subscribed nodes are still connected.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The same, while waiting for a node to connect.
-const LOOK_SOON: Duration = Duration::from_millis(100);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for a node to connect.
-const PATIENCE: Duration = Duration::from_secs(3);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Lines that go out at once.
 const BATCH: usize = 512;
 
 /// An item of the log stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Said {
+pub(crate) enum LogOutput {
     /// Some lines.
     Lines(Vec<TaskLine>),
     /// Why lines are missing from here on.
     Notice(String),
 }
 
-type Output = mpsc::Sender<Result<Said, Error>>;
+type Output = mpsc::Sender<Result<LogOutput, Error>>;
 /// The output of a service.
-pub(crate) type Lines = BoxStream<'static, Result<Said, Error>>;
+pub(crate) type Lines = BoxStream<'static, Result<LogOutput, Error>>;
 
 /// What becomes of a subscription.
-pub(super) enum News {
+pub(super) enum SubscriptionEvent {
     Lines(Vec<TaskLine>),
     /// All was sent; the error, if something could not be read.
     Done(String),
@@ -52,13 +52,13 @@ pub(super) enum News {
 }
 
 /// Tasks on one node whose output is being sent.
-struct Open {
+struct Subscription {
     node: NodeId,
     listener: u64,
     task_ids: Vec<TaskId>,
     /// Of these, those that did not run yet when the node was asked: it may have had nothing to read.
     early: Vec<TaskId>,
-    news: mpsc::Receiver<News>,
+    news: mpsc::Receiver<SubscriptionEvent>,
     /// Lines that wait for older ones of others.
     waiting: VecDeque<TaskLine>,
     /// Nothing more comes.
@@ -86,7 +86,7 @@ pub(super) struct Reader {
     /// When the next look is due.
     look_at: Instant,
     /// By subscription.
-    open: BTreeMap<String, Open>,
+    open: BTreeMap<String, Subscription>,
     /// Time of the last line of each task.
     last: BTreeMap<TaskId, i64>,
     /// Why something is missing, by node.
@@ -96,12 +96,12 @@ pub(super) struct Reader {
 }
 
 /// The next news of a subscription whose lines do not wait for others.
-async fn next_news(open: &mut BTreeMap<String, Open>) -> (String, News) {
+async fn next_event(open: &mut BTreeMap<String, Subscription>) -> (String, SubscriptionEvent) {
     // Cancel safe: what is received is returned at once.
     poll_fn(|cx| {
         for (id, open) in open.iter_mut().filter(|(_, open)| !open.over && open.waiting.is_empty()) {
             if let Poll::Ready(news) = open.news.poll_recv(cx) {
-                return Poll::Ready((id.clone(), news.unwrap_or(News::Broken)));
+                return Poll::Ready((id.clone(), news.unwrap_or(SubscriptionEvent::Broken)));
             }
         }
         Poll::Pending
@@ -118,10 +118,10 @@ impl Reader {
         Self {
             shared,
             earlier,
-            patient_until: now + PATIENCE,
+            patient_until: now + RECONNECT_TIMEOUT,
             awaits: false,
             early: Vec::new(),
-            look_at: now + LOOK,
+            look_at: now + POLL_INTERVAL,
             target: target.to_owned(),
             options,
             live: false,
@@ -137,11 +137,11 @@ impl Reader {
         let mut watch = self.shared.store.watch();
         let mut ended = None;
         loop {
-            self.look();
+            self.poll_subscriptions();
             let view = watch.borrow_and_update().clone();
-            let gone = self.ask(&view);
+            let gone = self.subscribe_new_tasks(&view);
             drop(view);
-            if let Some(said) = self.take_said() {
+            if let Some(said) = self.take_output() {
                 if output.send(Ok(said)).await.is_err() {
                     break;
                 }
@@ -162,9 +162,9 @@ impl Reader {
                     break;
                 }
                 () = output.closed() => break,
-                (id, news) = next_news(&mut self.open) => self.take(&id, news),
+                (id, news) = next_event(&mut self.open) => self.handle_event(&id, news),
                 changed = watch.changed(), if self.options.follow => if changed.is_err() { break },
-                () = self.shared.surroundings.clock.sleep(if self.awaits { LOOK_SOON } else { LOOK }) => {}
+                () = self.shared.surroundings.clock.sleep(if self.awaits { FAST_POLL_INTERVAL } else { POLL_INTERVAL }) => {}
             }
         }
         self.close();
@@ -178,7 +178,7 @@ impl Reader {
     }
 
     /// Asks the nodes of tasks that were not asked for yet; true if what was asked for no longer exists.
-    fn ask(&mut self, view: &View) -> bool {
+    fn subscribe_new_tasks(&mut self, view: &View) -> bool {
         let target = self.target.as_str();
         let single = view.tasks().get(target);
         let mut wanted: BTreeMap<_, Vec<TaskId>> = BTreeMap::new();
@@ -203,7 +203,7 @@ impl Reader {
                 self.awaits = true;
                 continue;
             }
-            self.miss(&node, "is not available");
+            self.record_missing(&node, "is not available");
             if !self.live {
                 self.asked.extend(task_ids);
             }
@@ -227,7 +227,7 @@ impl Reader {
         } else if self.live && !task_ids.iter().any(|id| self.earlier.contains(id)) {
             options.tail = None;
         }
-        let order = LogOrder::Read { id: id.clone(), task_ids: task_ids.to_vec(), options };
+        let order = BrokerRequest::Read { id: id.clone(), task_ids: task_ids.to_vec(), options };
         let (sender, news) = mpsc::channel(DEPTH);
         self.shared.readers().insert(id.clone(), sender);
         if listener.sender.try_send(Ok(order.into())).is_err() {
@@ -238,7 +238,7 @@ impl Reader {
             self.missing.remove(node);
         }
         let is_early = |id: &&TaskId| view.tasks().get(*id).is_some_and(|task| task.state() < TaskState::Running);
-        let open = Open {
+        let open = Subscription {
             node: node.clone(),
             listener: listener.number,
             early: task_ids.iter().filter(is_early).cloned().collect(),
@@ -252,7 +252,7 @@ impl Reader {
     }
 
     /// Records why a node's lines are missing; a following client is notified once.
-    fn miss(&mut self, node: &NodeId, reason: &str) {
+    fn record_missing(&mut self, node: &NodeId, reason: &str) {
         if !self.missing.contains_key(node) {
             let reason = format!("node {} {reason}", self.shared.name_of(node));
             self.notices.extend(self.options.follow.then(|| reason.clone()));
@@ -261,9 +261,9 @@ impl Reader {
     }
 
     /// What is to be passed on now.
-    fn take_said(&mut self) -> Option<Said> {
+    fn take_output(&mut self) -> Option<LogOutput> {
         if let Some(notice) = self.notices.pop() {
-            return Some(Said::Notice(notice));
+            return Some(LogOutput::Notice(notice));
         }
         let mut lines = Vec::new();
         while lines.len() < BATCH {
@@ -271,25 +271,25 @@ impl Reader {
             if !self.live && self.open.values().any(|open| open.waiting.is_empty()) {
                 break;
             }
-            let first = |open: &&mut Open| open.waiting.front().map(|line| line.line.timestamp_ns);
+            let first = |open: &&mut Subscription| open.waiting.front().map(|line| line.line.timestamp_ns);
             let oldest = self.open.values_mut().filter(|open| !open.waiting.is_empty()).min_by_key(first);
             let Some(line) = oldest.and_then(|open| open.waiting.pop_front()) else { break };
             lines.push(line);
         }
-        (!lines.is_empty()).then_some(Said::Lines(lines))
+        (!lines.is_empty()).then_some(LogOutput::Lines(lines))
     }
 
-    fn take(&mut self, id: &str, news: News) {
+    fn handle_event(&mut self, id: &str, news: SubscriptionEvent) {
         let Some(open) = self.open.get_mut(id) else { return };
         match news {
-            News::Lines(lines) => {
+            SubscriptionEvent::Lines(lines) => {
                 for TaskLine { task_id, line, .. } in &lines {
                     let last = self.last.entry(task_id.clone()).or_insert(line.timestamp_ns);
                     *last = line.timestamp_ns.max(*last);
                 }
                 open.waiting.extend(lines);
             }
-            News::Done(error) => {
+            SubscriptionEvent::Done(error) => {
                 open.over = true;
                 let node = open.node.clone();
                 if self.live {
@@ -297,52 +297,53 @@ impl Reader {
                 }
                 self.shared.readers().remove(id);
                 if !error.is_empty() {
-                    self.miss(&node, &format!("sent incomplete logs: {error}"));
+                    self.record_missing(&node, &format!("sent incomplete logs: {error}"));
                 }
             }
-            News::Broken => self.lose(id, "broke off"),
+            SubscriptionEvent::Broken => self.end_lost_subscription(id, "broke off"),
         }
     }
 
     /// Periodically checks that subscribed nodes are still connected, and retries tasks that were not running yet.
-    fn look(&mut self) {
+    fn poll_subscriptions(&mut self) {
         let now = self.shared.surroundings.clock.instant();
         if now < self.look_at {
             return;
         }
-        self.look_at = now + LOOK;
+        self.look_at = now + POLL_INTERVAL;
         for id in std::mem::take(&mut self.early) {
             self.asked.remove(&id);
         }
         let lost: Vec<String> = {
             let nodes = self.shared.nodes();
-            let listens =
-                |open: &Open| nodes.get(&open.node).is_some_and(|l| l.number == open.listener && !l.sender.is_closed());
+            let listens = |open: &Subscription| {
+                nodes.get(&open.node).is_some_and(|l| l.number == open.listener && !l.sender.is_closed())
+            };
             self.open.iter().filter(|(_, open)| !open.over && !listens(open)).map(|(id, _)| id.clone()).collect()
         };
         for id in lost {
-            self.lose(&id, "is not available");
+            self.end_lost_subscription(&id, "is not available");
         }
     }
 
     /// Lines already received are still passed on. When following, the tasks are subscribed to again.
-    fn lose(&mut self, subscription: &str, reason: &str) {
+    fn end_lost_subscription(&mut self, subscription: &str, reason: &str) {
         self.shared.readers().remove(subscription);
         let Some(open) = self.open.get_mut(subscription) else { return };
         open.over = true;
         let (node, task_ids) = (open.node.clone(), std::mem::take(&mut open.task_ids));
         if self.live {
             self.asked.retain(|id| !task_ids.contains(id));
-            self.patient_until = self.shared.surroundings.clock.instant() + PATIENCE;
+            self.patient_until = self.shared.surroundings.clock.instant() + RECONNECT_TIMEOUT;
         } else {
-            self.miss(&node, reason);
+            self.record_missing(&node, reason);
         }
     }
 
     fn close(&self) {
         for (id, open) in self.open.iter().filter(|(_, open)| !open.over) {
             self.shared.readers().remove(id);
-            let order = LogOrder::Close { id: id.clone() };
+            let order = BrokerRequest::Close { id: id.clone() };
             let mut nodes = self.shared.nodes();
             let has_it = |listener: &Listener| listener.sender.try_send(Ok(order.into())).is_ok();
             if !nodes.get(&open.node).is_none_or(has_it)

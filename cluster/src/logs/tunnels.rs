@@ -17,20 +17,20 @@ use super::broker::{LogBroker, NodeSender};
 use crate::api::TunnelPart;
 use crate::api::tunnel_part::Part;
 use crate::error::Error;
-use crate::model::{LogOrder, NodeId, TaskId, TunnelEnd};
+use crate::model::{BrokerRequest, NodeId, TaskId, TunnelEnd};
 
 /// Time for a node to open its end: it starts a process, perhaps on a busy host.
-const PATIENCE: Duration = Duration::from_secs(60);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for a node to reconnect after a leader change.
-const ARRIVAL: Duration = Duration::from_secs(3);
-const LOOK: Duration = Duration::from_millis(50);
-const REPLACED: &str = "the swarm has another leader now: run the command again";
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const LEADER_CHANGED: &str = "the swarm has another leader now: run the command again";
 
 /// What one side of a tunnel sends.
 pub(crate) type Parts = BoxStream<'static, Result<TunnelPart, Status>>;
 
 /// A client that waits for the node's call.
-pub(super) struct Waiting {
+pub(super) struct PendingTunnel {
     node: NodeId,
     /// What the client sends.
     parts: Parts,
@@ -38,14 +38,14 @@ pub(super) struct Waiting {
 }
 
 /// Forgets a client that waits no longer.
-struct Place<'a> {
+struct PendingTunnelGuard<'a> {
     broker: &'a LogBroker,
     id: String,
 }
 
-impl Drop for Place<'_> {
+impl Drop for PendingTunnelGuard<'_> {
     fn drop(&mut self) {
-        self.broker.waiting().remove(&self.id);
+        self.broker.pending_tunnels().remove(&self.id);
     }
 }
 
@@ -64,37 +64,37 @@ impl LogBroker {
         let unavailable = |reason: String| Error::new(ErrorKind::Unavailable, reason);
         let name = self.name_of(node);
         let away = || unavailable(format!("node {name} cannot be reached now: see `skep node ls`, and try again"));
-        let orders = self.clock().limit(ARRIVAL, self.arrival_of(node)).await.map_err(|_| away())?;
+        let orders = self.clock().timeout(RECONNECT_TIMEOUT, self.wait_for_listener(node)).await.map_err(|_| away())?;
         let (called, call) = oneshot::channel();
-        let place = Place { broker: self, id: self.new_id() };
+        let place = PendingTunnelGuard { broker: self, id: self.new_id() };
         let stop = self.stop_token();
-        let waiting = Waiting { node: node.clone(), parts: until(parts, stop.clone()), called };
-        self.waiting().insert(place.id.clone(), waiting);
-        let order = LogOrder::Tunnel { id: place.id.clone(), task_id, end };
+        let waiting = PendingTunnel { node: node.clone(), parts: until_leadership_lost(parts, stop.clone()), called };
+        self.pending_tunnels().insert(place.id.clone(), waiting);
+        let order = BrokerRequest::Tunnel { id: place.id.clone(), task_id, end };
         orders.try_send(Ok(order.into())).map_err(|_| away())?;
         // Cancel safe: a caller that drops this has abandoned the tunnel.
         tokio::select! {
-            () = stop.cancelled() => Err(unavailable(REPLACED.to_owned())),
+            () = stop.cancelled() => Err(unavailable(LEADER_CHANGED.to_owned())),
             () = orders.closed() => Err(away()),
             call = call => match call {
                 Ok(answers) => {
                     // It never says why itself.
                     let broke_off = unavailable(format!("node {name} broke off"));
                     let lost = move |_: Status| Status::from(broke_off.clone());
-                    Ok(until(answers.map_err(lost).boxed(), stop.clone()))
+                    Ok(until_leadership_lost(answers.map_err(lost).boxed(), stop.clone()))
                 }
                 Err(_) => Err(Error::not_supported(format!("node {name} runs a release without tunnels: upgrade it"))),
             },
-            () = self.clock().sleep(PATIENCE) => Err(unavailable(format!("node {name} did not answer in time"))),
+            () = self.clock().sleep(OPEN_TIMEOUT) => Err(unavailable(format!("node {name} did not answer in time"))),
         }
     }
 
     /// The way for orders to a node, once it listens.
-    async fn arrival_of(&self, node: &NodeId) -> NodeSender {
+    async fn wait_for_listener(&self, node: &NodeId) -> NodeSender {
         loop {
-            match self.orders_to(node).filter(|orders| !orders.is_closed()) {
+            match self.node_sender(node).filter(|orders| !orders.is_closed()) {
                 Some(orders) => return orders,
-                None => self.clock().sleep(LOOK).await,
+                None => self.clock().sleep(POLL_INTERVAL).await,
             }
         }
     }
@@ -108,7 +108,7 @@ impl LogBroker {
             return Err(Status::invalid_argument("the tunnel request has no ID"));
         };
         let gone = || Status::cancelled("the tunnel's client has disconnected");
-        let mut waiting = self.waiting();
+        let mut waiting = self.pending_tunnels();
         // A node speaks for its own tasks only.
         if waiting.get(&id).is_none_or(|client| client.node != *node) {
             return Err(gone());
@@ -121,7 +121,7 @@ impl LogBroker {
 
     /// A node answers an order for a tunnel with something else: it does not know what one is.
     pub(super) fn refuse_tunnel(&self, node: &NodeId, id: &str) {
-        let mut waiting = self.waiting();
+        let mut waiting = self.pending_tunnels();
         if waiting.get(id).is_some_and(|client| client.node == *node) {
             waiting.remove(id);
         }
@@ -129,10 +129,10 @@ impl LogBroker {
 }
 
 /// What comes until this manager no longer leads, and then why it ends.
-fn until(parts: Parts, stop: CancellationToken) -> Parts {
+fn until_leadership_lost(parts: Parts, stop: CancellationToken) -> Parts {
     let stopped = stop.clone();
     let last = futures::stream::once(async move { stopped.is_cancelled() })
         .filter(|stopped| std::future::ready(*stopped))
-        .map(|_| Err(Error::new(ErrorKind::Unavailable, REPLACED).into()));
+        .map(|_| Err(Error::new(ErrorKind::Unavailable, LEADER_CHANGED).into()));
     parts.take_until(stop.cancelled_owned()).chain(last).boxed()
 }

@@ -161,9 +161,11 @@ impl Assignment {
     }
 
     /// Whether it tells the node the same.
-    pub(crate) fn tells_the_same(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_content(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Task(one), Self::Task(other)) => Arc::ptr_eq(one, other) || one.told() == other.told(),
+            (Self::Task(one), Self::Task(other)) => {
+                Arc::ptr_eq(one, other) || one.assignment_fields() == other.assignment_fields()
+            }
             (Self::Network(one), Self::Network(other)) => Arc::ptr_eq(one, other) || one == other,
             (Self::Endpoint(one), Self::Endpoint(other)) => Arc::ptr_eq(one, other) || one == other,
             (Self::Service(one), Self::Service(other)) => Arc::ptr_eq(one, other) || one == other,
@@ -188,7 +190,7 @@ pub(crate) enum Change {
 
 impl Change {
     /// Whether it is about what the node's networks are like, and not about what runs there.
-    pub(crate) fn is_of_networks(&self) -> bool {
+    pub(crate) fn affects_networks(&self) -> bool {
         match self {
             Self::Put(assignment) => !matches!(assignment, Assignment::Task(_) | Assignment::Blob(_)),
             Self::Remove(key) => !matches!(key, AssignmentKey::Task(_) | AssignmentKey::Blob(..)),

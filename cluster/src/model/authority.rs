@@ -30,12 +30,18 @@ impl RootCa {
     }
 
     /// The signer and the trusted roots that every node should have now.
-    pub fn wanted(&self) -> NodeAuthority {
+    pub fn desired_node_authority(&self) -> NodeAuthority {
         let trusted = [Some(self), self.next()].into_iter().flatten();
         NodeAuthority {
             signer: self.signer().cert_digest.clone(),
             trusted: trusted.map(|root| root.cert_digest.clone()).collect(),
         }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `desired_node_authority`")]
+    pub fn wanted(&self) -> NodeAuthority {
+        self.desired_node_authority()
     }
 
     /// The same without what only managers may know.
@@ -49,14 +55,14 @@ impl RootCa {
     }
 
     /// The same with a root that is to follow. One that was to follow before is forgotten.
-    pub(crate) fn followed_by(self, next: Self, cross_signed_pem: Vec<u8>) -> Self {
+    pub(crate) fn with_next_root(self, next: Self, cross_signed_pem: Vec<u8>) -> Self {
         Self { rotation: Some(Box::new(RootRotation { next: Some(Box::new(next)), cross_signed_pem })), ..self }
     }
 }
 
 impl Node {
     /// Whether the node has reported this signer and these trusted roots.
-    pub(crate) fn follows(&self, wanted: &NodeAuthority) -> bool {
+    pub(crate) fn has_authority(&self, wanted: &NodeAuthority) -> bool {
         self.authority.as_ref() == Some(wanted)
     }
 }
@@ -74,14 +80,16 @@ mod tests {
     fn the_next_root_signs_while_both_are_trusted() {
         let alone = root("a");
         assert_eq!((alone.signer(), alone.trusted_pem()), (&root("a"), b"a certificate\n".to_vec()));
-        let both = alone.clone().followed_by(root("b"), Vec::new()).followed_by(root("c"), b"x".to_vec());
+        let both = alone.clone().with_next_root(root("b"), Vec::new()).with_next_root(root("c"), b"x".to_vec());
         assert_eq!(both.signer(), &root("c"));
         assert_eq!(both.trusted_pem(), b"a certificate\nc certificate\n");
         let wanted = NodeAuthority { signer: "c".into(), trusted: vec!["a".into(), "c".into()] };
-        assert_eq!(both.wanted(), wanted);
+        assert_eq!(both.desired_node_authority(), wanted);
         let node = |authority| Node { authority, ..Node::default() };
-        assert!(node(Some(wanted.clone())).follows(&wanted));
-        assert!(!node(Some(alone.wanted())).follows(&wanted) && !node(None).follows(&wanted));
+        assert!(node(Some(wanted.clone())).has_authority(&wanted));
+        assert!(
+            !node(Some(alone.desired_node_authority())).has_authority(&wanted) && !node(None).has_authority(&wanted)
+        );
         let told = format!("{:?}", both.without_keys());
         assert!(
             !told.contains(&format!("{:?}", root("c").key_pem)) && !told.contains(&format!("{:?}", root("a").key_pem))

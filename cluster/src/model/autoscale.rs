@@ -12,7 +12,7 @@ const DOWN_AFTER_NS: i64 = 300 * SECOND_NS;
 /// The part of the wanted load by which it may be missed: one in so many.
 const TOLERANCE: u64 = 10;
 /// A change of the load by less, in percent of what a task may use, is not worth remembering.
-const NEWS_PERCENT: u32 = 5;
+const MIN_CHANGE_PERCENT: u32 = 5;
 /// What a task may use that has neither a limit nor a reservation, in billionths of a processor.
 const NANO_CPUS_DEFAULT: i64 = 1_000_000_000;
 
@@ -32,7 +32,7 @@ fn percent(used: u64, allowed: i64) -> u32 {
 
 impl Load {
     /// Of a task that uses so many billionths of a processor, and so many bytes.
-    pub(crate) fn of(task: &Task, nano_cpus: u64, memory_bytes: u64) -> Self {
+    pub(crate) fn from_usage(task: &Task, nano_cpus: u64, memory_bytes: u64) -> Self {
         let resources = &task.spec.resources;
         let allowed = |limit: i64, reserved: i64| if limit > 0 { limit } else { reserved };
         let cpus = allowed(resources.limits.nano_cpus, resources.reservations.nano_cpus);
@@ -57,7 +57,7 @@ impl Load {
 }
 
 /// How many tasks `load` calls for, where so many have it now.
-fn called_for(limits: &Autoscale, load: Load, running: u64) -> u64 {
+fn replicas_for_load(limits: &Autoscale, load: Load, running: u64) -> u64 {
     let needed = |load: u32, target: u32| {
         let (load, target) = (u64::from(load), u64::from(target));
         match target {
@@ -79,7 +79,13 @@ impl Service {
 
     /// The autoscale status after `running` tasks had this load; `None` if it is unchanged. `replicas` is the count in
     /// the spec, `now_ns` is in nanoseconds since the epoch.
-    pub(crate) fn follow(&self, replicas: u64, load: Load, running: u64, now_ns: i64) -> Option<AutoscaleStatus> {
+    pub(crate) fn next_autoscale_status(
+        &self,
+        replicas: u64,
+        load: Load,
+        running: u64,
+        now_ns: i64,
+    ) -> Option<AutoscaleStatus> {
         let limits = self.spec.autoscale.as_ref()?;
         let now = self.scaled(replicas);
         let before = self.autoscale.unwrap_or(AutoscaleStatus { replicas: now, ..AutoscaleStatus::default() });
@@ -87,9 +93,9 @@ impl Service {
         // A clock that was ahead may have written them down.
         status.changed_at_ns = status.changed_at_ns.min(now_ns);
         status.fewer_since_ns = status.fewer_since_ns.min(now_ns);
-        let wanted = match called_for(limits, load, running) {
+        let wanted = match replicas_for_load(limits, load, running) {
             // Those that are left have too much to do: none is spare of those that are missing.
-            more if more > running => called_for(limits, load, running.min(now)).max(now),
+            more if more > running => replicas_for_load(limits, load, running.min(now)).max(now),
             // One that runs beside the one that it replaces is no reason for another.
             enough => enough.min(now),
         };
@@ -110,7 +116,7 @@ impl Service {
                 (status.fewer_since_ns, status.fewer_replicas) = (0, 0);
             }
         }
-        let is_far = |old: u32, new: u32| old.abs_diff(new) >= NEWS_PERCENT;
+        let is_far = |old: u32, new: u32| old.abs_diff(new) >= MIN_CHANGE_PERCENT;
         let is_news =
             is_far(before.cpu_percent, load.cpu_percent) || is_far(before.memory_percent, load.memory_percent);
         if status == before && !is_news && self.autoscale.is_some() {
@@ -131,7 +137,7 @@ mod tests {
         for _ in 0..seconds / 15 {
             *clock += 15 * SECOND_NS;
             let load = Load { cpu_percent, memory_percent: 0 };
-            if let Some(status) = service.follow(2, load, service.scaled(2), *clock) {
+            if let Some(status) = service.next_autoscale_status(2, load, service.scaled(2), *clock) {
                 service.autoscale = Some(status);
             }
         }
@@ -159,7 +165,7 @@ mod tests {
     #[test]
     fn of_memory_and_processors_that_counts_which_calls_for_more() {
         let limits = Autoscale { min_replicas: 1, max_replicas: 10, cpu_percent: 50, memory_percent: 20 };
-        let tasks = |cpu_percent, memory_percent| called_for(&limits, Load { cpu_percent, memory_percent }, 2);
+        let tasks = |cpu_percent, memory_percent| replicas_for_load(&limits, Load { cpu_percent, memory_percent }, 2);
         assert_eq!([tasks(10, 60), tasks(100, 10), tasks(10, 10)], [6, 4, 1]);
     }
 
@@ -167,17 +173,17 @@ mod tests {
     fn a_load_that_stays_is_no_news() {
         let (mut service, mut clock) = (service(), 1_000 * SECOND_NS);
         under(&mut service, &mut clock, 70, 15);
-        assert_eq!(service.follow(2, Load { cpu_percent: 72, memory_percent: 0 }, 2, clock), None);
-        assert!(service.follow(2, Load { cpu_percent: 76, memory_percent: 0 }, 2, clock).is_some());
+        assert_eq!(service.next_autoscale_status(2, Load { cpu_percent: 72, memory_percent: 0 }, 2, clock), None);
+        assert!(service.next_autoscale_status(2, Load { cpu_percent: 76, memory_percent: 0 }, 2, clock).is_some());
     }
 
     #[test]
     fn a_load_is_a_part_of_what_a_task_may_use() {
         let mut task = Task::default();
-        assert_eq!(Load::of(&task, 500_000_000, 1 << 20), Load { cpu_percent: 50, memory_percent: 0 });
+        assert_eq!(Load::from_usage(&task, 500_000_000, 1 << 20), Load { cpu_percent: 50, memory_percent: 0 });
         task.spec.resources.reservations.nano_cpus = 250_000_000;
         task.spec.resources.limits.memory_bytes = 4 << 20;
-        let load = Load::of(&task, 500_000_000, 1 << 20);
+        let load = Load::from_usage(&task, 500_000_000, 1 << 20);
         assert_eq!(load, Load { cpu_percent: 200, memory_percent: 25 });
         assert_eq!(Load::average(&[load, Load::default()]), Some(Load { cpu_percent: 100, memory_percent: 12 }));
         assert_eq!(Load::average(&[]), None);
@@ -188,7 +194,7 @@ mod tests {
         let mut service = service();
         for now_ns in [DOWN_AFTER_NS, 2 * DOWN_AFTER_NS] {
             let load = Load { cpu_percent, memory_percent: 0 };
-            service.autoscale = service.follow(replicas, load, running, now_ns).or(service.autoscale);
+            service.autoscale = service.next_autoscale_status(replicas, load, running, now_ns).or(service.autoscale);
         }
         service.scaled(replicas)
     }
@@ -208,7 +214,7 @@ mod tests {
     fn the_status_keeps_within_limits_that_were_changed() {
         let status = AutoscaleStatus { replicas: 20, cpu_percent: 70, ..AutoscaleStatus::default() };
         let service = Service { autoscale: Some(status), ..service() };
-        let status = service.follow(2, Load { cpu_percent: 70, memory_percent: 0 }, 10, SECOND_NS);
+        let status = service.next_autoscale_status(2, Load { cpu_percent: 70, memory_percent: 0 }, 10, SECOND_NS);
         assert_eq!(status.map(|status| status.replicas), Some(10));
     }
 

@@ -54,21 +54,21 @@ impl Calendar {
             name => TimeZone::get(name).map_err(|_| CalendarError::Zone(name.to_owned()))?,
         };
         let calendar = Self { cron, zone };
-        match calendar.after(0) {
+        match calendar.next_after(0) {
             Some(_) => Ok(calendar),
             None => Err(CalendarError::Never(schedule.cron.clone())),
         }
     }
 
     /// When it is due next after a time, both in nanoseconds since the epoch; `None`: never.
-    pub(crate) fn after(&self, time_ns: i64) -> Option<i64> {
+    pub(crate) fn next_after(&self, time_ns: i64) -> Option<i64> {
         let start = Timestamp::from_nanosecond(time_ns.into()).ok()?.to_zoned(self.zone.clone());
-        let next = self.cron.find_next_occurrence(&Moment(start), false).ok()?;
+        let next = self.cron.find_next_occurrence(&CronTime(start), false).ok()?;
         i64::try_from(next.0.timestamp().as_nanosecond()).ok()
     }
 
     /// The time (nanoseconds since the epoch) as its time zone has it.
-    pub(crate) fn shown(&self, time_ns: i64) -> String {
+    pub(crate) fn format_time(&self, time_ns: i64) -> String {
         let moment = Timestamp::from_nanosecond(time_ns.into()).unwrap_or_default().to_zoned(self.zone.clone());
         moment.strftime("%Y-%m-%d %H:%M %Z").to_string()
     }
@@ -76,9 +76,9 @@ impl Calendar {
 
 /// A time in a zone, as the library that knows cron wants to ask it.
 #[derive(Debug, Clone)]
-struct Moment(Zoned);
+struct CronTime(Zoned);
 
-impl CronDateTime for Moment {
+impl CronDateTime for CronTime {
     fn to_civil(&self) -> CivilDateTime {
         let number = |part: i8| u32::from(part.unsigned_abs());
         let time = self.0.datetime();
@@ -130,8 +130,8 @@ mod tests {
         let calendar = calendar(cron, "Europe/Berlin").unwrap();
         let mut time = i64::try_from(from.parse::<Timestamp>().unwrap().as_nanosecond()).unwrap();
         let mut step = || {
-            time = calendar.after(time).unwrap();
-            calendar.shown(time)
+            time = calendar.next_after(time).unwrap();
+            calendar.format_time(time)
         };
         (0..count).map(|_| step()).collect()
     }

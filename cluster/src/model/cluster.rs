@@ -24,7 +24,7 @@ const HEARTBEAT_MIN: Duration = Duration::from_millis(500);
 /// # Errors
 /// Why it cannot be.
 pub(crate) fn check_heartbeat(period_ns: i64) -> Result<(), &'static str> {
-    match duration::given(period_ns) {
+    match duration::positive_duration(period_ns) {
         _ if period_ns < 0 => Err("heartbeat time period cannot be a negative duration"),
         Some(period) if period < HEARTBEAT_MIN => Err("minimum heartbeat time period must be: 500ms"),
         _ => Ok(()),
@@ -79,6 +79,6 @@ impl Cluster {
 
     /// Time between two heartbeats of a node.
     pub(crate) fn heartbeat(&self) -> Duration {
-        duration::given(self.spec.dispatcher_heartbeat_ns).unwrap_or(HEARTBEAT_DEFAULT).max(HEARTBEAT_MIN)
+        duration::positive_duration(self.spec.dispatcher_heartbeat_ns).unwrap_or(HEARTBEAT_DEFAULT).max(HEARTBEAT_MIN)
     }
 }

@@ -100,7 +100,7 @@ pub fn parse(constraints: &[String]) -> Result<Vec<Constraint>, ConstraintError>
 }
 
 /// As [`parse`], of a specification that was accepted before: no node meets what cannot be read.
-pub(crate) fn accepted(constraints: &[String]) -> Vec<Constraint> {
+pub(crate) fn parse_stored(constraints: &[String]) -> Vec<Constraint> {
     let unread = |text: &String| Constraint { text: text.clone(), key: Key::Id, test: Test::Never };
     constraints.iter().map(|text| parse_one(text).unwrap_or_else(|_| unread(text))).collect()
 }
@@ -180,7 +180,7 @@ pub(crate) fn architecture(name: &str) -> String {
 }
 
 /// Whether a text is as the pattern says, in which `*` stands for anything.
-fn is_like(pattern: &str, text: &str) -> bool {
+fn matches_glob(pattern: &str, text: &str) -> bool {
     let (pattern, text) = (pattern.to_lowercase(), text.to_lowercase());
     let mut parts = pattern.split('*');
     let Some(mut rest) = text.strip_prefix(parts.next().unwrap_or_default()) else { return false };
@@ -202,7 +202,7 @@ impl Constraint {
     }
 
     /// Whether the node meets it. What is not known of the node counts as empty. What is asked of its tasks is not
-    /// looked at: see [`Constraint::neighbour`].
+    /// looked at: see [`Constraint::service_affinity`].
     pub(crate) fn matches(&self, node: &Node) -> bool {
         match &self.test {
             Test::Never => false,
@@ -216,18 +216,18 @@ impl Constraint {
                 })
             }
             Test::OneOf(..) if self.key == Key::Service => true,
-            Test::OneOf(wanted, values) => values.iter().any(|value| self.is(node, value)) == *wanted,
+            Test::OneOf(wanted, values) => values.iter().any(|value| self.matches_value(node, value)) == *wanted,
         }
     }
 
-    fn is(&self, node: &Node, value: &str) -> bool {
+    fn matches_value(&self, node: &Node, value: &str) -> bool {
         let actual = self.value(node);
         match self.key {
             Key::Ip => {
                 network(value).zip(actual.parse().ok()).is_some_and(|(net, addr): (_, IpAddr)| net.contains(&addr))
             }
-            Key::Architecture => is_like(&architecture(value), &architecture(actual)),
-            _ => !actual.is_empty() && is_like(value, actual),
+            Key::Architecture => matches_glob(&architecture(value), &architecture(actual)),
+            _ => !actual.is_empty() && matches_glob(value, actual),
         }
     }
 
@@ -250,16 +250,16 @@ impl Constraint {
     }
 
     /// Whether it speaks of a node's tasks, and not of the node.
-    pub(crate) fn is_of_services(&self) -> bool {
+    pub(crate) fn is_service_constraint(&self) -> bool {
         self.key == Key::Service
     }
 
     /// Of a constraint on the services that a node has tasks of: whether it speaks of this one, and whether one of those
     /// that it speaks of has to be there, or none may.
-    pub(crate) fn neighbour(&self, service: &Service) -> Option<(bool, bool)> {
+    pub(crate) fn service_affinity(&self, service: &Service) -> Option<(bool, bool)> {
         match &self.test {
             Test::OneOf(wanted, names) if self.key == Key::Service => {
-                Some((names.iter().any(|name| is_service(service, name)), *wanted))
+                Some((names.iter().any(|name| matches_service(service, name)), *wanted))
             }
             _ => None,
         }
@@ -267,8 +267,8 @@ impl Constraint {
 }
 
 /// Whether a service is meant by a name (in which `*` stands for anything) or an id.
-pub(crate) fn is_service(service: &Service, name: &str) -> bool {
-    service.id == *name || is_like(name, service.name())
+pub(crate) fn matches_service(service: &Service, name: &str) -> bool {
+    service.id == *name || matches_glob(name, service.name())
 }
 
 /// Refuses what tasks cannot be spread over.
@@ -276,14 +276,14 @@ pub(crate) fn is_service(service: &Service, name: &str) -> bool {
 /// # Errors
 /// Nodes have no such value.
 pub fn check_spread(spread: &[String]) -> Result<(), SpreadError> {
-    match spread.iter().find(|level| descriptor(&Node::default(), level).is_none()) {
+    match spread.iter().find(|level| spread_value(&Node::default(), level).is_none()) {
         Some(unknown) => Err(SpreadError(unknown.clone())),
         None => Ok(()),
     }
 }
 
 /// The node's value for a descriptor to spread over (`node.labels.zone`); `None` if it is no such descriptor.
-pub(crate) fn descriptor<'a>(node: &'a Node, descriptor: &str) -> Option<&'a str> {
+pub(crate) fn spread_value<'a>(node: &'a Node, descriptor: &str) -> Option<&'a str> {
     Some(match parse_key(descriptor)? {
         Key::Id => &node.id,
         Key::Hostname => node.hostname(),
@@ -378,12 +378,12 @@ mod tests {
         ] {
             check(text, false);
         }
-        assert!(is_like("a*b*c", "axxbyyc") && !is_like("a*b*bc", "abc") && is_like("*b", "aab"));
+        assert!(matches_glob("a*b*c", "axxbyyc") && !matches_glob("a*b*bc", "abc") && matches_glob("*b", "aab"));
     }
 
     #[test]
     fn what_an_older_release_accepted_is_met_by_nobody() {
-        let rules = accepted(&["node.ip==nonsense".to_owned()]);
+        let rules = parse_stored(&["node.ip==nonsense".to_owned()]);
         assert!(rules.len() == 1 && !rules[0].matches(&node()));
     }
 

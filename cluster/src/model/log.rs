@@ -52,7 +52,7 @@ pub struct LogOptions {
 
 /// A request from the log broker to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum LogOrder {
+pub(crate) enum BrokerRequest {
     /// To send the output of some of its tasks.
     Read {
         /// Names the order in what the node answers.
@@ -80,7 +80,7 @@ pub(crate) enum LogOrder {
 
 /// What a node answers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct LogAnswer {
+pub(crate) struct LogBatch {
     /// The order's.
     pub id: String,
     /// Some lines.

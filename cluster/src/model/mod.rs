@@ -29,10 +29,10 @@ mod template;
 mod tunnel;
 mod update;
 
-pub(crate) use self::secret::{Blob, RESTART, is_way_to_tell};
+pub(crate) use self::secret::{Blob, RESTART, is_in_place_on_change};
 pub use self::secret::{BlobReferenceError, blob_references, check_blob_references};
 pub use self::task_diff::{NOT_ADJUSTED, is_dirty, within_new_limit};
-pub(crate) use self::task_diff::{ports_fit, renewed, replaces};
+pub(crate) use self::task_diff::{ports_match, requires_replacement, updated_in_place};
 pub(crate) use crate::api::{
     Affinity, Autoscale, AutoscaleStatus, BlobVersion, ClusterSpec, EndpointMode, IpamConfig, LimitedToken, LogDriver,
     ManagerStatus, Meta, NodeAuthority, NodeRole, NodeState, Placement, PlacementStrategy, Reachability, Rebalance,
@@ -53,18 +53,20 @@ pub(crate) use cluster::{
 };
 pub(crate) use ids::{AttachmentId, BlobId, ClusterId, ServiceId};
 pub use ids::{NetworkId, NodeId, TaskId};
-pub(crate) use log::{LogAnswer, LogOrder, TaskLine};
+pub(crate) use log::{BrokerRequest, LogBatch, TaskLine};
 pub use log::{LogLine, LogOptions, LogStream};
 pub(crate) use network::{Network, NetworkSpec, chosen_vni};
 pub use network::{PREDEFINED_NETWORKS, is_encrypted};
 pub use node::Node;
 pub(crate) use node::{NodeAttachment, NodeSpec, NodeStatus, is_data_path};
-pub(crate) use resources::{Free, Kind};
+pub(crate) use resources::{FreeResources, ResourceKind};
 pub use service::{Endpoint, Mode, PortConfig, SPEC_BYTES_MAX, Schedule, Service};
 pub(crate) use service::{EndpointSpec, ServiceSpec, UpdateStatus, VirtualIp};
+#[allow(deprecated)]
+pub use task::Place;
 pub use task::{
-    GRACE_DEFAULT_NS, NetworkAttachment, NetworkAttachmentSpec, Place, RESTART_DELAY_DEFAULT_NS,
-    RESTART_DELAY_MAX_DEFAULT_NS, Task, TaskSpec,
+    GRACE_DEFAULT_NS, NetworkAttachment, NetworkAttachmentSpec, RESTART_DELAY_DEFAULT_NS, RESTART_DELAY_MAX_DEFAULT_NS,
+    Task, TaskSlot, TaskSpec,
 };
 pub(crate) use task::{PortStatus, ResourceRequirements, RestartPolicy, TaskStatus};
 pub use tunnel::{TunnelEnd, TunnelProgram};

@@ -7,21 +7,21 @@ use ring::hkdf::{HKDF_SHA256, KeyType, Salt};
 use super::NetworkKey;
 
 /// Octets of a key for AES-GCM in ESP: 16 for AES, and 4 of salt (RFC 4106, section 8.1).
-const SEAL_LENGTH: usize = 20;
+const ESP_KEY_LENGTH: usize = 20;
 
 struct Length;
 
 impl KeyType for Length {
     fn len(&self) -> usize {
-        SEAL_LENGTH
+        ESP_KEY_LENGTH
     }
 }
 
 impl NetworkKey {
     /// The key of one direction between two nodes. No two directions share one: AES-GCM breaks where a key meets the same
     /// counter twice.
-    pub fn between(&self, from: Ipv4Addr, to: Ipv4Addr) -> [u8; SEAL_LENGTH] {
-        let mut seal = [0; SEAL_LENGTH];
+    pub fn between(&self, from: Ipv4Addr, to: Ipv4Addr) -> [u8; ESP_KEY_LENGTH] {
+        let mut seal = [0; ESP_KEY_LENGTH];
         let secret = Salt::new(HKDF_SHA256, b"skep encrypted overlay").extract(self.secret.as_bytes());
         let (from, to) = (from.octets(), to.octets());
         let filled = secret.expand(&[&from, &to], Length).and_then(|key| key.fill(&mut seal));

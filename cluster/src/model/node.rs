@@ -69,10 +69,10 @@ pub struct Node {
 
 impl Node {
     /// What is shown of one that has left.
-    pub(crate) const LEFT: &str = "the node left the swarm";
+    pub(crate) const LEFT_MESSAGE: &str = "the node left the swarm";
     /// Prefix of the status message of a node that cannot write to its disk. It is stored, and other releases match on
     /// it.
-    const CANNOT_WRITE: &str = "takes no new tasks: ";
+    const DISK_ERROR_PREFIX: &str = "takes no new tasks: ";
 
     /// The status message of a node whose binary was replaced while its agent runs.
     pub const RESTART_PENDING: &str = "restart pending: a new skep binary is installed; run \"systemctl restart \
@@ -81,20 +81,21 @@ impl Node {
     /// Whether the status message reports the same condition as `message`. Details of a disk failure do not count: each change is
     /// a write to the Raft log.
     pub(crate) fn has_message_like(&self, message: &str) -> bool {
-        let condition = |message: &str| (message.starts_with(Self::CANNOT_WRITE), message == Self::RESTART_PENDING);
+        let condition =
+            |message: &str| (message.starts_with(Self::DISK_ERROR_PREFIX), message == Self::RESTART_PENDING);
         condition(&self.status.message) == condition(message)
     }
 
     /// The status message of a live node that reports this disk error. Sanitized and truncated, since every manager
     /// stores it and terminals print it.
-    pub(crate) fn message_of(disk_trouble: &str) -> String {
+    pub(crate) fn disk_error_message(disk_trouble: &str) -> String {
         let told: String = disk_trouble.chars().filter(|letter| !letter.is_control()).take(400).collect();
-        if told.is_empty() { told } else { format!("{}{told}", Self::CANNOT_WRITE) }
+        if told.is_empty() { told } else { format!("{}{told}", Self::DISK_ERROR_PREFIX) }
     }
 
     /// Whether its disk is full, read-only or hangs: what runs there may well go on, but nothing starts.
     pub(crate) fn cannot_write(&self) -> bool {
-        self.status.message.starts_with(Self::CANNOT_WRITE)
+        self.status.message.starts_with(Self::DISK_ERROR_PREFIX)
     }
 
     /// As its machine calls it; empty before it first registered.
@@ -103,7 +104,7 @@ impl Node {
     }
 
     /// Whether it has ever registered. An interrupted `join` may leave a node that has a certificate but no host.
-    pub(crate) fn has_come(&self) -> bool {
+    pub(crate) fn has_registered(&self) -> bool {
         self.description.is_some() || self.status.since_ns != 0
     }
 
@@ -126,7 +127,7 @@ impl Node {
 
     /// Whether it has said that it leaves the swarm. It never comes back as the same.
     pub(crate) fn has_left(&self) -> bool {
-        self.is_down() && self.status.message == Self::LEFT
+        self.is_down() && self.status.message == Self::LEFT_MESSAGE
     }
 
     /// What its machine has; `None` before it first registered.
@@ -156,7 +157,7 @@ impl Node {
     }
 
     /// Whether it should carry a network and does not.
-    pub(crate) fn lacks(&self, network: &str) -> bool {
+    pub(crate) fn has_network_failure(&self, network: &str) -> bool {
         self.network_report.as_ref().is_some_and(|report| report.failures.contains_key(network))
     }
 
@@ -171,7 +172,7 @@ impl Node {
     }
 
     /// Its address for people, if it calls `from` there. A manager that calls itself over the loopback has the one that it advertises.
-    pub(crate) fn shown_address(&self, from: IpAddr) -> IpAddr {
+    pub(crate) fn display_address(&self, from: IpAddr) -> IpAddr {
         let advertised = self.manager_status.as_ref().and_then(|status| status.addr.parse::<SocketAddr>().ok());
         advertised.map(|addr| addr.ip()).filter(|ip| from.is_loopback() && !ip.is_loopback()).unwrap_or(from)
     }

@@ -16,7 +16,7 @@ impl Device {
 
 /// One kind of what a machine has.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
+pub(crate) enum ResourceKind {
     /// In billionths.
     Cpus,
     /// In bytes.
@@ -27,7 +27,7 @@ pub(crate) enum Kind {
 
 /// What is free on a node; below 0 where more was reserved than it has.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Free {
+pub(crate) struct FreeResources {
     nano_cpus: i64,
     memory_bytes: i64,
     counted: BTreeMap<String, i64>,
@@ -35,15 +35,15 @@ pub(crate) struct Free {
 }
 
 /// What a reservation asks for, kind by kind.
-fn wanted(reserved: &Resources) -> impl Iterator<Item = (Kind, i64)> + '_ {
-    let machine = [(Kind::Cpus, reserved.nano_cpus), (Kind::Memory, reserved.memory_bytes)];
-    let generic = reserved.generic.iter().map(|(kind, count)| (Kind::Generic(kind.clone()), *count));
+fn requested_amounts(reserved: &Resources) -> impl Iterator<Item = (ResourceKind, i64)> + '_ {
+    let machine = [(ResourceKind::Cpus, reserved.nano_cpus), (ResourceKind::Memory, reserved.memory_bytes)];
+    let generic = reserved.generic.iter().map(|(kind, count)| (ResourceKind::Generic(kind.clone()), *count));
     machine.into_iter().chain(generic).filter(|(_, amount)| *amount > 0)
 }
 
-impl Free {
+impl FreeResources {
     /// All that a node has.
-    pub(crate) fn all_of(total: &Resources) -> Self {
+    pub(crate) fn from_total(total: &Resources) -> Self {
         let names = |units: &ResourceUnits| units.names.iter().cloned().collect();
         Self {
             nano_cpus: total.nano_cpus,
@@ -54,11 +54,11 @@ impl Free {
     }
 
     /// How much of a kind is free.
-    pub(crate) fn amount(&self, kind: &Kind) -> i64 {
+    pub(crate) fn amount(&self, kind: &ResourceKind) -> i64 {
         match kind {
-            Kind::Cpus => self.nano_cpus,
-            Kind::Memory => self.memory_bytes,
-            Kind::Generic(kind) => {
+            ResourceKind::Cpus => self.nano_cpus,
+            ResourceKind::Memory => self.memory_bytes,
+            ResourceKind::Generic(kind) => {
                 let named = self.named.get(kind).map_or(0, |names| i64::try_from(names.len()).unwrap_or(i64::MAX));
                 self.counted.get(kind).copied().unwrap_or(0).saturating_add(named)
             }
@@ -66,27 +66,27 @@ impl Free {
     }
 
     /// The kinds of which there is less than a reservation asks for, each with what it asks for.
-    pub(crate) fn short_of<'a>(&'a self, reserved: &'a Resources) -> impl Iterator<Item = (Kind, i64)> + 'a {
-        wanted(reserved).filter(|(kind, amount)| self.amount(kind) < *amount)
+    pub(crate) fn shortages<'a>(&'a self, reserved: &'a Resources) -> impl Iterator<Item = (ResourceKind, i64)> + 'a {
+        requested_amounts(reserved).filter(|(kind, amount)| self.amount(kind) < *amount)
     }
 
     /// The node's utilization in thousandths with `fewer` such reservations removed, for the most used of the kinds
     /// that the reservation requests.
-    pub(crate) fn taken_of(&self, total: &Self, reserved: &Resources, fewer: usize) -> i64 {
+    pub(crate) fn utilization_permille(&self, total: &Self, reserved: &Resources, fewer: usize) -> i64 {
         let fewer = i64::try_from(fewer).unwrap_or(i64::MAX);
-        let taken = |(kind, amount): (Kind, i64)| {
+        let taken = |(kind, amount): (ResourceKind, i64)| {
             let total = total.amount(&kind).max(1);
             let taken = total.saturating_sub(self.amount(&kind)).saturating_sub(amount.saturating_mul(fewer));
             taken.saturating_mul(1000) / total
         };
-        wanted(reserved).map(taken).max().unwrap_or(0)
+        requested_amounts(reserved).map(taken).max().unwrap_or(0)
     }
 
     /// Whether the node still has what the task reserves, and the very units that it was given.
-    pub(crate) fn has_for(&self, task: &Task) -> bool {
+    pub(crate) fn has_room_for(&self, task: &Task) -> bool {
         let reserved = &task.spec.resources.reservations;
         let machine = reserved.nano_cpus <= self.nano_cpus && reserved.memory_bytes <= self.memory_bytes;
-        let Some(given) = &task.assigned_resources else { return machine && self.short_of(reserved).next().is_none() };
+        let Some(given) = &task.assigned_resources else { return machine && self.shortages(reserved).next().is_none() };
         let counted = |(kind, count): (&String, &i64)| self.counted.get(kind).is_some_and(|left| left >= count);
         let named = |(kind, units): (&String, &ResourceUnits)| {
             self.named.get(kind).is_some_and(|left| units.names.iter().all(|name| left.contains(name)))
@@ -95,7 +95,7 @@ impl Free {
     }
 
     /// Counts a task that is there, or will be.
-    pub(crate) fn take(&mut self, task: &Task) {
+    pub(crate) fn reserve(&mut self, task: &Task) {
         let reserved = &task.spec.resources.reservations;
         self.nano_cpus -= reserved.nano_cpus;
         self.memory_bytes -= reserved.memory_bytes;
@@ -133,9 +133,9 @@ mod tests {
     use super::*;
     use crate::model::{ResourceRequirements, TaskSpec};
 
-    fn node() -> Free {
+    fn node() -> FreeResources {
         let gpus = ResourceUnits { names: vec!["b".into(), "a".into(), "c".into()] };
-        Free::all_of(&Resources {
+        FreeResources::from_total(&Resources {
             nano_cpus: 4,
             memory_bytes: 8,
             generic: [("SSD".to_owned(), 2)].into(),
@@ -147,7 +147,7 @@ mod tests {
         Resources { generic: [(kind.to_owned(), count)].into(), ..Resources::default() }
     }
 
-    fn task(free: &Free, reservations: Resources) -> Task {
+    fn task(free: &FreeResources, reservations: Resources) -> Task {
         let assigned_resources = free.claim(&reservations);
         let resources = ResourceRequirements { reservations, ..ResourceRequirements::default() };
         Task { spec: TaskSpec { resources, ..TaskSpec::default() }, assigned_resources, ..Task::default() }
@@ -158,23 +158,23 @@ mod tests {
         let mut free = node();
         let first = task(&free, reserving("GPU", 2));
         assert_eq!(first.assigned_resources.clone().unwrap().named["GPU"].names, ["a", "b"]);
-        free.take(&first);
-        assert_eq!(free.amount(&Kind::Generic("GPU".into())), 1);
+        free.reserve(&first);
+        assert_eq!(free.amount(&ResourceKind::Generic("GPU".into())), 1);
         assert_eq!(task(&free, reserving("GPU", 1)).assigned_resources.unwrap().named["GPU"].names, ["c"]);
-        free.take(&task(&free, reserving("SSD", 1)));
-        let short: Vec<_> = free.short_of(&reserving("SSD", 2)).collect();
-        assert_eq!(short, [(Kind::Generic("SSD".into()), 2)]);
+        free.reserve(&task(&free, reserving("SSD", 1)));
+        let short: Vec<_> = free.shortages(&reserving("SSD", 2)).collect();
+        assert_eq!(short, [(ResourceKind::Generic("SSD".into()), 2)]);
         assert_eq!(free.claim(&Resources { nano_cpus: 1, ..Resources::default() }), None);
     }
 
     #[test]
     fn a_unit_that_went_away_is_missed() {
         let given = task(&node(), reserving("GPU", 1));
-        assert!(node().has_for(&given));
+        assert!(node().has_room_for(&given));
         let mut other = node();
         other.named.insert("GPU".into(), ["x".to_owned()].into());
-        assert!(!other.has_for(&given), "another card is not the same");
-        assert!(!Free::default().has_for(&task(&node(), reserving("SSD", 1))));
-        assert!(Free::default().has_for(&Task::default()));
+        assert!(!other.has_room_for(&given), "another card is not the same");
+        assert!(!FreeResources::default().has_room_for(&task(&node(), reserving("SSD", 1))));
+        assert!(FreeResources::default().has_room_for(&Task::default()));
     }
 }

@@ -36,7 +36,7 @@ pub(crate) struct Blob {
 pub(crate) const RESTART: &str = "restart";
 
 /// Whether this `on_change` value updates a running task in place.
-pub(crate) fn is_way_to_tell(on_change: &str) -> bool {
+pub(crate) fn is_in_place_on_change(on_change: &str) -> bool {
     on_change == "none" || on_change.strip_prefix("signal=").is_some_and(|name| signal::parse(name).is_ok())
 }
 
@@ -53,7 +53,7 @@ impl Blob {
 
     /// What a node is told of the version that a reference names, 0 being the one in force; `None` if that is no longer
     /// kept.
-    pub(crate) fn assigned(&self, version: u64) -> Option<AssignedBlob> {
+    pub(crate) fn to_assigned(&self, version: u64) -> Option<AssignedBlob> {
         let found = self.version(if version == 0 { self.version } else { version })?;
         let is_in_force = found.number == self.version;
         Some(AssignedBlob {
@@ -168,13 +168,13 @@ pub fn check_blob_references(container: &ContainerSpec) -> Result<(), BlobRefere
     let mut taken = std::collections::BTreeSet::new();
     for (kind, reference) in blob_references(container) {
         let (name, path) = (reference.name.clone(), reference.path(kind));
-        if let Some(reason) = refused(&reference.target, &path) {
+        if let Some(reason) = invalid_target_reason(&reference.target, &path) {
             return Err(BlobReferenceError::Target { kind, target: reference.target.clone(), reason });
         }
         if reference.mode > MODE_MAX {
             return Err(BlobReferenceError::Mode { kind, name, mode: reference.mode });
         }
-        if reference.is_live() && !is_way_to_tell(&reference.on_change) {
+        if reference.is_live() && !is_in_place_on_change(&reference.on_change) {
             return Err(BlobReferenceError::OnChange { kind, name, on_change: reference.on_change.clone() });
         }
         if !taken.insert(mount_point::normalised(&path)) {
@@ -184,7 +184,7 @@ pub fn check_blob_references(container: &ContainerSpec) -> Result<(), BlobRefere
     Ok(())
 }
 
-fn refused(target: &str, path: &str) -> Option<&'static str> {
+fn invalid_target_reason(target: &str, path: &str) -> Option<&'static str> {
     if target.is_empty() || target.ends_with('/') || target.ends_with("/.") || target == "." {
         return Some("it has to name a file");
     }

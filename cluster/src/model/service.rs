@@ -237,7 +237,7 @@ impl Service {
 
     /// Its spec, and the previous one while tasks may still be created from that: the update is waiting, or would be
     /// rolled back on failure.
-    fn specs_to_come(&self) -> impl Iterator<Item = &ServiceSpec> {
+    fn specs_in_use(&self) -> impl Iterator<Item = &ServiceSpec> {
         let is_undone = self.spec.update.is_some_and(|config| config.failure_action == UpdateFailureAction::Rollback);
         let is_unproved = self.canary().is_some() || self.update_state() == UpdateState::Paused;
         self.previous_spec
@@ -248,12 +248,12 @@ impl Service {
 
     /// Whether its tasks join the network, or may again before its update is through.
     pub(crate) fn needs_network(&self, network_id: &str) -> bool {
-        self.specs_to_come().flat_map(|spec| &spec.task.networks).any(|network| network.target == *network_id)
+        self.specs_in_use().flat_map(|spec| &spec.task.networks).any(|network| network.target == *network_id)
     }
 
     /// The same of the routing mesh.
     pub(crate) fn needs_mesh(&self) -> bool {
-        self.specs_to_come().flat_map(|spec| &spec.endpoint.ports).any(PortConfig::is_ingress)
+        self.specs_in_use().flat_map(|spec| &spec.endpoint.ports).any(PortConfig::is_ingress)
     }
 
     /// Whether its tasks need the secret or config, or will if its update is taken back.
@@ -264,18 +264,18 @@ impl Service {
     }
 
     /// Whether its tasks pull with these registry credentials, or will if its update is taken back.
-    pub(crate) fn logs_in_with(&self, id: &str) -> bool {
+    pub(crate) fn uses_registry_login(&self, id: &str) -> bool {
         self.previous_spec.iter().chain([&self.spec]).any(|spec| spec.task.container.registry_login == id)
     }
 
     /// Whether its tasks have volumes to stay with, and are to.
-    pub(crate) fn keeps_to_volumes(&self) -> bool {
+    pub(crate) fn has_volume_affinity(&self) -> bool {
         self.spec.volume_affinity && self.spec.task.has_volumes()
     }
 
     /// The node where the volumes of a slot are, if its tasks are to stay with them.
     pub(crate) fn volume_node(&self, slot: u64) -> Option<&str> {
-        self.volume_nodes.get(&slot).map(String::as_str).filter(|_| self.keeps_to_volumes())
+        self.volume_nodes.get(&slot).map(String::as_str).filter(|_| self.has_volume_affinity())
     }
 
     /// Of a job that was started: the iteration of which tasks are wanted now.
@@ -316,7 +316,7 @@ impl Service {
 
     /// Which of its ports keeps another service from having `port`. Both may have one in host mode: the scheduler keeps them on
     /// different nodes.
-    pub(crate) fn port_against(&self, port: &PortConfig) -> Option<&PortConfig> {
+    pub(crate) fn conflicting_port(&self, port: &PortConfig) -> Option<&PortConfig> {
         let is_in_the_way = |own: &&PortConfig| own.is_same_port(port) && (own.is_ingress() || port.is_ingress());
         self.ports().find(is_in_the_way).filter(|_| port.published_port != 0 && !self.pending_delete)
     }

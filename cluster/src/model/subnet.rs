@@ -66,7 +66,9 @@ pub(crate) fn overlap(a: &Ipv4Net, b: &Ipv4Net) -> bool {
 }
 
 /// The subnets of networks, each with the network's name.
-pub(crate) fn taken<'a>(networks: impl Iterator<Item = (&'a [IpamConfig], &'a str)>) -> Vec<(Ipv4Net, &'a str)> {
+pub(crate) fn named_subnets<'a>(
+    networks: impl Iterator<Item = (&'a [IpamConfig], &'a str)>,
+) -> Vec<(Ipv4Net, &'a str)> {
     let parsed = |ipam: &IpamConfig| ipam.subnet.parse().ok();
     networks.flat_map(|(ipam, name)| ipam.iter().filter_map(parsed).map(move |subnet| (subnet, name))).collect()
 }

@@ -26,12 +26,16 @@ const STOP_DRAIN_DEFAULT_NS: i64 = 5 * SECOND_NS;
 
 /// The slot that a task fills in its service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum TaskSlot {
     /// Of a replicated service or job: the slot, from 1.
     Slot(u64),
     /// Of a global service: the node.
     Node(NodeId),
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `TaskSlot`")]
+pub type Place = TaskSlot;
 
 /// What a task may use, and what is kept free for it.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -259,8 +263,14 @@ impl Task {
     }
 
     /// The place that it fills.
-    pub fn place(&self) -> Place {
-        if self.slot == 0 { Place::Node(self.node_id.clone()) } else { Place::Slot(self.slot) }
+    pub fn task_slot(&self) -> TaskSlot {
+        if self.slot == 0 { TaskSlot::Node(self.node_id.clone()) } else { TaskSlot::Slot(self.slot) }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `task_slot`")]
+    pub fn place(&self) -> TaskSlot {
+        self.task_slot()
     }
 
     /// Orders the tasks of a place, oldest first, whatever the clocks of the leaders say that made them.
@@ -275,7 +285,7 @@ impl Task {
 
     /// The task with its timestamps clamped to `now_ns`; `None` if none is later. After the clock was set back, or a
     /// leader's clock was ahead, delays counted from such a timestamp would last too long.
-    pub(crate) fn brought_back_to(&self, now_ns: i64) -> Option<Self> {
+    pub(crate) fn clamp_timestamps(&self, now_ns: i64) -> Option<Self> {
         let waits = self.desired_state == TaskState::Ready;
         let ahead = self.waits_since_ns().saturating_sub(now_ns).max(0);
         let ahead = if waits || self.state() < TaskState::Running { ahead } else { 0 };
@@ -316,7 +326,7 @@ impl Task {
     }
 
     /// When it last made progress, in nanoseconds since the epoch; `None` if it runs or is not meant to.
-    pub(crate) fn stands_still_since_ns(&self) -> Option<i64> {
+    pub(crate) fn last_progress_ns(&self) -> Option<i64> {
         let on_its_way = self.desired_state == TaskState::Running && self.state() < TaskState::Running;
         on_its_way.then(|| self.applied_at_ns().max(self.waits_since_ns()))
     }
@@ -344,15 +354,22 @@ impl Task {
     /// Whether a service's tasks are failing, so that a rebalance requested at this time (nanoseconds since the epoch)
     /// moves no more: a task created since has exited, or one has exited without a replacement, or one waits to replace
     /// a failed task.
-    pub fn ends_moves<'a>(tasks: impl IntoIterator<Item = &'a Self>, requested_at_ns: i64) -> bool {
+    pub fn should_stop_rebalance<'a>(tasks: impl IntoIterator<Item = &'a Self>, requested_at_ns: i64) -> bool {
         let tasks: Vec<&Self> = tasks.into_iter().filter(|task| task.desired_state < TaskState::Remove).collect();
-        let filled: BTreeSet<Place> = tasks.iter().filter(|task| task.is_wanted()).map(|task| task.place()).collect();
+        let filled: BTreeSet<TaskSlot> =
+            tasks.iter().filter(|task| task.is_wanted()).map(|task| task.task_slot()).collect();
         tasks.iter().any(|task| match task.state() {
             TaskState::Failed | TaskState::Complete if task.status.running_at_ns != 0 => {
-                task.meta.created_at_ns >= requested_at_ns || !filled.contains(&task.place())
+                task.meta.created_at_ns >= requested_at_ns || !filled.contains(&task.task_slot())
             }
             _ => task.is_wanted() && !task.is_up() && task.failures > 0,
         })
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `should_stop_rebalance`")]
+    pub fn ends_moves<'a>(tasks: impl IntoIterator<Item = &'a Self>, requested_at_ns: i64) -> bool {
+        Self::should_stop_rebalance(tasks, requested_at_ns)
     }
 
     /// Whether it runs, and is meant to.
@@ -374,7 +391,7 @@ impl Task {
     }
 
     /// Whether its reservation on its node is kept for the next task in its slot.
-    pub(crate) fn hands_room_on(&self) -> bool {
+    pub(crate) fn passes_on_reservation(&self) -> bool {
         self.has_started() && self.job_iteration.is_none()
     }
 
@@ -389,7 +406,7 @@ impl Task {
     }
 
     /// Whether its node stops it by itself when no manager answers, as far as is known here.
-    pub(crate) fn is_let_go_alone(&self) -> bool {
+    pub(crate) fn stops_on_lease_expiry(&self) -> bool {
         self.spec.single && (self.single_since == 0 || self.single_since == self.status.single_since)
     }
 
@@ -399,7 +416,7 @@ impl Task {
     }
 
     /// Whether the swarm has given it addresses, and the node has a load balancer on each of their networks.
-    pub(crate) fn finds_balancers_on(&self, node: &super::Node) -> bool {
+    pub(crate) fn has_load_balancers_on(&self, node: &super::Node) -> bool {
         let mut given = self.networks.iter().filter(|own| !own.address.is_empty()).peekable();
         given.peek().is_some() && given.all(|own| node.attachments.iter().any(|it| it.network_id == own.network_id))
     }
@@ -421,7 +438,7 @@ impl Task {
 
     /// The fields that matter to its node. Changes to the node's own status reports, the object version and the waiting
     /// reasons need not be sent. Nothing is copied, since this runs for every task report.
-    pub(crate) fn told(&self) -> impl PartialEq + '_ {
+    pub(crate) fn assignment_fields(&self) -> impl PartialEq + '_ {
         let Self {
             status: _,
             meta: _,
@@ -488,7 +505,7 @@ impl TaskStatus {
 
     /// The status with its node's report applied; `None` if nothing changes or a node may not report that state.
     /// `now_ns` is the leader's clock in nanoseconds since the epoch.
-    pub(crate) fn reported(&self, report: &Self, now_ns: i64) -> Option<Self> {
+    pub(crate) fn with_report(&self, report: &Self, now_ns: i64) -> Option<Self> {
         if !(TaskState::Accepted..=TaskState::Rejected).contains(&report.state) {
             return None;
         }
@@ -574,20 +591,20 @@ mod tests {
 
     #[test]
     fn a_report_only_grows_and_the_end_is_final() {
-        let running = status(TaskState::Starting).reported(&status(TaskState::Running), 5).unwrap();
+        let running = status(TaskState::Starting).with_report(&status(TaskState::Running), 5).unwrap();
         assert_eq!(running.running_at_ns, 5);
-        assert_eq!(running.reported(&status(TaskState::Starting), 6), None);
-        let ended = running.reported(&status(TaskState::Failed), 7).unwrap();
+        assert_eq!(running.with_report(&status(TaskState::Starting), 6), None);
+        let ended = running.with_report(&status(TaskState::Failed), 7).unwrap();
         assert_eq!((ended.running_at_ns, ended.applied_at_ns), (5, 7));
         let again = TaskStatus { message: "again".into(), ..status(TaskState::Failed) };
-        assert_eq!(ended.reported(&again, 8), None);
+        assert_eq!(ended.with_report(&again, 8), None);
     }
 
     #[test]
     fn a_node_can_neither_assign_nor_orphan() {
-        assert_eq!(status(TaskState::Assigned).reported(&status(TaskState::Assigned), 1), None);
-        assert_eq!(status(TaskState::Running).reported(&status(TaskState::Orphaned), 1), None);
+        assert_eq!(status(TaskState::Assigned).with_report(&status(TaskState::Assigned), 1), None);
+        assert_eq!(status(TaskState::Running).with_report(&status(TaskState::Orphaned), 1), None);
         // REMOVE lies between REJECTED and ORPHANED, and is no observed state.
-        assert_eq!(status(TaskState::Running).reported(&status(TaskState::Remove), 1), None);
+        assert_eq!(status(TaskState::Running).with_report(&status(TaskState::Remove), 1), None);
     }
 }

@@ -16,7 +16,7 @@ pub const NOT_ADJUSTED: &str = "not changed yet: ";
 /// count.
 pub fn is_dirty(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     task.spec_version != service.spec_version
-        && !(endpoint_fits(&service.spec.endpoint, task) && spec_fits(&service.spec.task, task, node))
+        && !(endpoint_matches(&service.spec.endpoint, task) && spec_matches(&service.spec.task, task, node))
 }
 
 /// The tasks that differ from the service only by a limit of replicas per node which their node keeps, with that limit. They need
@@ -46,20 +46,20 @@ pub fn within_new_limit<'a>(
 }
 
 /// Whether tasks that run as `before` says may have to be replaced for `wanted`, wherever they are.
-pub(crate) fn replaces(before: &ServiceSpec, wanted: &ServiceSpec) -> bool {
+pub(crate) fn requires_replacement(before: &ServiceSpec, wanted: &ServiceSpec) -> bool {
     let mut task = Task { spec: before.task.clone(), ..Task::default() };
     task.status.state = TaskState::Running;
     let (had, has) = (&before.endpoint.ports, &wanted.endpoint.ports);
     let is_of_host = |port: &&PortConfig| !port.is_ingress();
     let joins_mesh = has.iter().any(PortConfig::is_ingress) && !had.iter().any(PortConfig::is_ingress);
-    !spec_fits(&wanted.task, &task, None)
+    !spec_matches(&wanted.task, &task, None)
         || joins_mesh
         || had.iter().filter(is_of_host).ne(has.iter().filter(is_of_host))
 }
 
 /// The task with the changes that need no new container: limits, routing mesh ports, the restart policy and placement.
 /// `None` if it is up to date. A dirty task gets only new ports and files.
-pub(crate) fn renewed(service: &Service, task: &Task, node: Option<&Node>) -> Option<Task> {
+pub(crate) fn updated_in_place(service: &Service, task: &Task, node: Option<&Node>) -> Option<Task> {
     if task.spec_version == service.spec_version || task.state() < TaskState::Pending {
         return None;
     }
@@ -69,15 +69,17 @@ pub(crate) fn renewed(service: &Service, task: &Task, node: Option<&Node>) -> Op
     }
     let mut renewed = task.clone();
     if task.spec != service.spec.task {
-        renewed.spec = taken_over(&service.spec.task, task, node);
+        renewed.spec = spec_updated_in_place(&service.spec.task, task, node);
         renewed.spec.container.registry_auth.clone_from(&task.spec.container.registry_auth);
         renewed.spec.container.registry_login.clone_from(&task.spec.container.registry_login);
     }
     if renewed.spec.single && !task.spec.single && task.is_on_its_node() {
         renewed.single_since = service.spec_version;
     }
-    let given = service.endpoint.as_ref().filter(|given| ports_fit(&service.spec.endpoint.ports, &given.ports));
-    if let Some(given) = given.filter(|given| is_meshed(task) || given.ports.iter().all(|port| !port.is_ingress())) {
+    let given = service.endpoint.as_ref().filter(|given| ports_match(&service.spec.endpoint.ports, &given.ports));
+    if let Some(given) =
+        given.filter(|given| is_on_ingress_network(task) || given.ports.iter().all(|port| !port.is_ingress()))
+    {
         renewed.endpoint.ports.clone_from(&given.ports);
     }
     if renewed.spec.resources != task.spec.resources {
@@ -94,10 +96,10 @@ fn with_new_ports(service: &Service, task: &Task, node: Option<&Node>) -> Option
         let is_it = |asked: &PortConfig| (asked.protocol, asked.target_port) == (own.protocol, own.target_port);
         // Of a task that is older still, the previous specification says nothing.
         let before = service.previous_spec.as_ref();
-        before.is_none_or(|before| before.endpoint.ports.iter().any(is_it) || !spec_fits(&before.task, task, node))
+        before.is_none_or(|before| before.endpoint.ports.iter().any(is_it) || !spec_matches(&before.task, task, node))
     };
     let mut ports = task.endpoint.ports.clone();
-    for given in service.allocated_ports().iter().filter(|port| port.is_ingress() && is_meshed(task)) {
+    for given in service.allocated_ports().iter().filter(|port| port.is_ingress() && is_on_ingress_network(task)) {
         match ports.iter_mut().find(|own| own.is_same_port(given)) {
             Some(own) if own.is_ingress() && !was_asked_for(own) => own.clone_from(given),
             Some(_) => {}
@@ -114,13 +116,13 @@ fn with_new_files(service: &Service, task: &Task) -> Option<Task> {
     for new in wanted.secrets.iter().chain(&wanted.configs).filter(|new| new.in_place) {
         let container = &mut swapped.get_or_insert_with(|| task.clone()).spec.container;
         let own = container.secrets.iter_mut().chain(&mut container.configs);
-        own.filter(|own| own.blob_id == new.blob_id && !own.is_live()).for_each(|own| take_over_file(own, new));
+        own.filter(|own| own.blob_id == new.blob_id && !own.is_live()).for_each(|own| update_file_version(own, new));
     }
     swapped.filter(|swapped| swapped != task)
 }
 
 /// The task's spec after applying what can be changed in place from `wanted`.
-fn taken_over(wanted: &TaskSpec, task: &Task, node: Option<&Node>) -> TaskSpec {
+fn spec_updated_in_place(wanted: &TaskSpec, task: &Task, node: Option<&Node>) -> TaskSpec {
     let mut spec = task.spec.clone();
     // The kernel changes them under a program that runs.
     spec.resources.limits.clone_from(&wanted.resources.limits);
@@ -135,7 +137,7 @@ fn taken_over(wanted: &TaskSpec, task: &Task, node: Option<&Node>) -> TaskSpec {
         (&mut spec.container.configs, &wanted.container.configs),
     ];
     for (present, wanted) in containers {
-        present.iter_mut().zip(wanted).for_each(|(present, wanted)| take_over_file(present, wanted));
+        present.iter_mut().zip(wanted).for_each(|(present, wanted)| update_file_version(present, wanted));
     }
     // A node that does not answer goes by what it was told before.
     if task.node_id.is_empty() || node.is_some_and(|node| !node.is_down()) {
@@ -151,7 +153,7 @@ fn taken_over(wanted: &TaskSpec, task: &Task, node: Option<&Node>) -> TaskSpec {
         let rules = constraints::parse(&wanted.placement.constraints);
         // What runs beside it is not looked at here: a new demand on that is for a new task.
         let is_known = |rule: &Constraint| spec.placement.constraints.iter().any(|old| old.trim() == rule.text());
-        let stays = |rule: &Constraint| rule.matches(node) && (!rule.is_of_services() || is_known(rule));
+        let stays = |rule: &Constraint| rule.matches(node) && (!rule.is_service_constraint() || is_known(rule));
         rules.is_ok_and(|rules| rules.iter().all(stays))
     });
     if met && wanted.placement.max_replicas_per_node == spec.placement.max_replicas_per_node {
@@ -161,34 +163,34 @@ fn taken_over(wanted: &TaskSpec, task: &Task, node: Option<&Node>) -> TaskSpec {
 }
 
 /// Switches a file to the wanted version, if that is marked as in-place.
-fn take_over_file(present: &mut BlobReference, wanted: &BlobReference) {
+fn update_file_version(present: &mut BlobReference, wanted: &BlobReference) {
     if wanted.in_place || wanted.version == present.version {
         (present.version, present.in_place) = (wanted.version, wanted.in_place);
     }
 }
 
-fn spec_fits(wanted: &TaskSpec, task: &Task, node: Option<&Node>) -> bool {
-    *wanted == task.spec || *wanted == taken_over(wanted, task, node)
+fn spec_matches(wanted: &TaskSpec, task: &Task, node: Option<&Node>) -> bool {
+    *wanted == task.spec || *wanted == spec_updated_in_place(wanted, task, node)
 }
 
 /// Whether the task has an endpoint on the ingress network, so that any routing mesh port can be forwarded to it.
-fn is_meshed(task: &Task) -> bool {
+fn is_on_ingress_network(task: &Task) -> bool {
     let asked = |network: &str| task.spec.networks.iter().any(|asked| asked.target == *network);
     task.networks.iter().any(|network| !network.address.is_empty() && !asked(&network.network_id))
 }
 
-fn endpoint_fits(wanted: &EndpointSpec, task: &Task) -> bool {
+fn endpoint_matches(wanted: &EndpointSpec, task: &Task) -> bool {
     let Endpoint { ports, .. } = &task.endpoint;
     let of = |ports: &[PortConfig], ingress: bool| -> Vec<PortConfig> {
         ports.iter().filter(|port| port.is_ingress() == ingress).cloned().collect()
     };
     let mesh = of(&wanted.ports, true);
-    ports_fit(&of(&wanted.ports, false), &of(ports, false))
-        && (mesh.is_empty() || is_meshed(task) || ports_fit(&mesh, &of(ports, true)))
+    ports_match(&of(&wanted.ports, false), &of(ports, false))
+        && (mesh.is_empty() || is_on_ingress_network(task) || ports_match(&mesh, &of(ports, true)))
 }
 
 /// Whether the ports are those that were asked for, with numbers where any would do.
-pub(crate) fn ports_fit(wanted: &[PortConfig], present: &[PortConfig]) -> bool {
+pub(crate) fn ports_match(wanted: &[PortConfig], present: &[PortConfig]) -> bool {
     let fits = |want: &PortConfig, have: &PortConfig| {
         (want.published_port == 0 || want.published_port == have.published_port)
             && (&want.name, want.protocol, want.target_port, want.publish_mode)
@@ -262,12 +264,12 @@ mod tests {
         let with = |spec| Task { spec, ..task(TaskState::Running) };
         let is_replaced = |wanted, present| is_dirty(&service(wanted), &with(present), Some(&node()));
         assert!(is_replaced(secret(2, false), secret(1, false)) && !is_replaced(secret(2, true), secret(1, false)));
-        let told = renewed(&service(secret(2, true)), &with(secret(1, false)), Some(&node())).unwrap();
+        let told = updated_in_place(&service(secret(2, true)), &with(secret(1, false)), Some(&node())).unwrap();
         assert_eq!(told.spec, secret(2, true));
         // An update may wait for days before it gets to a task.
         let updated = |spec| service(TaskSpec { force_update: 1, ..spec });
-        assert_eq!(renewed(&updated(secret(2, true)), &with(secret(1, false)), None).as_ref(), Some(&told));
-        assert_eq!(renewed(&updated(secret(2, false)), &with(secret(1, false)), None), None);
+        assert_eq!(updated_in_place(&updated(secret(2, true)), &with(secret(1, false)), None).as_ref(), Some(&told));
+        assert_eq!(updated_in_place(&updated(secret(2, false)), &with(secret(1, false)), None), None);
         // Any other change of the service says nothing of it.
         assert!(!is_replaced(secret(2, false), told.spec) && is_replaced(secret(1, false), secret(2, true)));
     }
@@ -279,26 +281,26 @@ mod tests {
             s.placement.constraints = vec!["node.hostname==a".into()];
         }));
         let waiting = Task { failures: 2, not_before_ns: 9, ..task(TaskState::Ready) };
-        let renewed_task = renewed(&wanted, &waiting, Some(&node())).unwrap();
+        let renewed_task = updated_in_place(&wanted, &waiting, Some(&node())).unwrap();
         assert_eq!(renewed_task.spec, wanted.spec.task);
         assert_eq!((renewed_task.failures, renewed_task.not_before_ns), (0, 0), "it may run now");
-        assert_eq!(renewed(&wanted, &renewed_task, Some(&node())), None);
+        assert_eq!(updated_in_place(&wanted, &renewed_task, Some(&node())), None);
         wanted.spec.task.container.image = "web:2".into();
-        assert_eq!(renewed(&wanted, &waiting, Some(&node())), None, "it is replaced");
+        assert_eq!(updated_in_place(&wanted, &waiting, Some(&node())), None, "it is replaced");
     }
 
     #[test]
     fn only_a_node_that_answers_learns_that_its_task_is_the_only_one() {
         let wanted = service(spec(|s| s.single = true));
         let there = Task { node_id: "a".into(), ..task(TaskState::Running) };
-        let mut told = renewed(&wanted, &there, Some(&node())).unwrap();
-        assert!(told.spec.single && !told.is_let_go_alone(), "its node has yet to say that it knows");
+        let mut told = updated_in_place(&wanted, &there, Some(&node())).unwrap();
+        assert!(told.spec.single && !told.stops_on_lease_expiry(), "its node has yet to say that it knows");
         told.status.single_since = told.single_since;
-        assert!(told.is_let_go_alone());
+        assert!(told.stops_on_lease_expiry());
         let mut lost = node();
         lost.status.state = NodeState::Down;
         for node in [Some(&lost), None] {
-            assert_eq!((renewed(&wanted, &there, node), is_dirty(&wanted, &there, node)), (None, true));
+            assert_eq!((updated_in_place(&wanted, &there, node), is_dirty(&wanted, &there, node)), (None, true));
         }
     }
 
@@ -314,9 +316,9 @@ mod tests {
         present.networks = vec![NetworkAttachment { network_id, address: "10.0.0.3/24".into(), ..Default::default() }];
         present.endpoint.ports = vec![port(8080)];
         assert!(!is_dirty(&wanted, &present, None));
-        assert_eq!(renewed(&wanted, &present, None).unwrap().endpoint.ports, [port(30000)]);
+        assert_eq!(updated_in_place(&wanted, &present, None).unwrap().endpoint.ports, [port(30000)]);
         wanted.endpoint = Some(Endpoint { ports: vec![port(1), port(2)], ..Endpoint::default() });
-        assert_eq!(renewed(&wanted, &present, None), None, "they are not allocated yet");
+        assert_eq!(updated_in_place(&wanted, &present, None), None, "they are not allocated yet");
         wanted.spec.endpoint.ports.push(PortConfig { publish_mode: PublishMode::Host, ..port(81) });
         assert!(is_dirty(&wanted, &present, None), "ports of the node are the container's");
     }

@@ -2,7 +2,7 @@
 
 use skep_common::duration::SECOND_NS;
 
-use super::{Node, NodeAvailability, Place, Service, UpdateFailureAction, UpdateOrder, UpdateState};
+use super::{Node, NodeAvailability, Service, TaskSlot, UpdateFailureAction, UpdateOrder, UpdateState};
 
 /// How long a new task is watched for failure, where the configuration says nothing.
 pub const MONITOR_DEFAULT_NS: i64 = 5 * SECOND_NS;
@@ -89,21 +89,27 @@ impl Service {
     }
 
     /// The id of the node on which the tasks of a place have to be, if there is but one.
-    pub(crate) fn only_node<'a>(&'a self, place: &'a Place) -> Option<&'a str> {
+    pub(crate) fn required_node<'a>(&'a self, place: &'a TaskSlot) -> Option<&'a str> {
         match place {
-            Place::Node(id) => Some(id.as_str()),
-            Place::Slot(number) => self.volume_node(*number),
+            TaskSlot::Node(id) => Some(id.as_str()),
+            TaskSlot::Slot(number) => self.volume_node(*number),
         }
     }
 
     /// Whether an update skips a slot: its next task could only run on `node`, which accepts none.
-    pub fn passes_over(&self, place: &Place, node: &Node) -> bool {
+    pub fn update_skips_slot(&self, place: &TaskSlot, node: &Node) -> bool {
         let takes_none = node.spec.availability != NodeAvailability::Active || node.cannot_write();
-        takes_none && self.only_node(place) == Some(node.id.as_str())
+        takes_none && self.required_node(place) == Some(node.id.as_str())
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `update_skips_slot`")]
+    pub fn passes_over(&self, place: &TaskSlot, node: &Node) -> bool {
+        self.update_skips_slot(place, node)
     }
 
     /// Whether tasks that an update has not reached yet come back as they were.
-    pub(crate) fn holds_back(&self) -> bool {
+    pub(crate) fn is_update_held(&self) -> bool {
         self.phase() == Phase::Paused || self.canary().is_some()
     }
 

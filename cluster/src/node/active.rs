@@ -18,34 +18,34 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::bootstrap::DEFAULT_SNAPSHOT_INTERVAL;
-use super::layout::{Layout, context, remove_dir};
-use super::leader_proxy::Gate;
-use super::local::Started;
-use super::manager::{Manager, Membership, Parts};
+use super::layout::{Layout, file_error, remove_dir};
+use super::leader_proxy::LeaderProxy;
+use super::local::StartResponder;
+use super::manager::{Manager, ManagerDeps, Membership};
 use super::setup::bind;
-use super::state::{Files, Manager as KnownManager, State};
+use super::state::{NodeFiles, State, StoredManager as KnownManager};
 use super::{NodeConfig, NodeError};
 use crate::agent::{Agent, AgentConfig};
 use crate::api::control_client::ControlClient;
 use crate::api::dispatcher_client::DispatcherClient;
 use crate::api::{self, InfoResponse, InitResponse, JoinResponse, LocalState, SessionMessage};
-use crate::ca::Outside;
+use crate::ca::ExternalCaClient;
 use crate::env::Clock;
 use crate::error::{chain, kind_of};
 use crate::executor::ExecutorError;
-use crate::images::Exchange;
+use crate::images::ImageExchange;
 use crate::model::{NodeAuthority, NodeRole};
 use crate::raft::{RaftNode, SystemFiles};
 use crate::store::{Store, View};
-use crate::transport::{Caller, Lane, Managers, Peers, Tls};
+use crate::transport::{Caller, ConnectionKind, Managers, Peers, Tls};
 
 /// Attempts to remove the swarm's containers and networks from the host when leaving.
 const CLEAR_ATTEMPTS: u32 = 3;
 
 /// A node in a swarm.
-pub(super) struct Active {
+pub(super) struct ActiveNode {
     config: NodeConfig,
-    files: Files,
+    files: NodeFiles,
     state: Mutex<State>,
     tls: Arc<Tls>,
     peers: Arc<Peers>,
@@ -74,24 +74,24 @@ pub(super) struct Active {
     tasks: TaskTracker,
 }
 
-impl Active {
+impl ActiveNode {
     /// Reads the node's files and starts what belongs to its role.
     ///
     /// # Errors
     /// If the node's files cannot be read. A manager that cannot run is no error here: the worker's part goes on.
     pub(super) async fn start(
         config: &NodeConfig,
-        files: Files,
+        files: NodeFiles,
         listener: Option<TcpListener>,
     ) -> Result<Arc<Self>, NodeError> {
-        files.settle()?;
+        files.recover_raft_reset()?;
         let state = files.load_state()?;
         let tls = Arc::new(Tls::new(files.credentials(&config.surroundings.clock)?));
         let peers = Arc::new(Peers::new(tls.clone(), config.timing, config.surroundings.clock.clone()));
         let managers = {
             let clock = config.surroundings.clock.clone();
             let managers = Managers::new(peers.clone(), &state.node_id, state.peers(), config.timing, clock);
-            Arc::new(managers.or_through(state.detours.clone()))
+            Arc::new(managers.with_fallback_addrs(state.detours.clone()))
         };
         let active = Arc::new(Self {
             config: config.clone(),
@@ -114,7 +114,7 @@ impl Active {
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         });
-        if let Err(error) = active.heal().await {
+        if let Err(error) = active.self_issue_if_invalid().await {
             tracing::error!(error = %chain(&error), "the node's certificate cannot be used");
         }
         if active.role() == NodeRole::Manager
@@ -124,11 +124,11 @@ impl Active {
             tracing::error!(error = %chain(&error), "the manager cannot run");
             active.set_error(chain(&error));
         }
-        active.tell_standing();
+        active.publish_trust_status();
         active.start_worker();
-        active.tasks.spawn(active.clone().follow_role());
-        active.tasks.spawn(active.clone().keep_certificate());
-        active.tasks.spawn(active.clone().follow_addresses());
+        active.tasks.spawn(active.clone().reconcile_role());
+        active.tasks.spawn(active.clone().run_certificate_renewal());
+        active.tasks.spawn(active.clone().watch_addresses());
         Ok(active)
     }
 
@@ -141,25 +141,25 @@ impl Active {
     }
 
     /// The proxy to the manager's services, if this node is a manager.
-    pub(super) fn gate(&self) -> Option<Gate> {
-        self.manager.borrow().as_ref().map(|manager| manager.gate())
+    pub(super) fn gate(&self) -> Option<LeaderProxy> {
+        self.manager.borrow().as_ref().map(|manager| manager.leader_proxy())
     }
 
     /// What keeps it from being the manager that its certificate says it is.
-    pub(super) fn why_no_manager(&self) -> Option<String> {
+    pub(super) fn manager_error(&self) -> Option<String> {
         let reason = Some(get(&self.error)).filter(|error| !error.is_empty() && self.role() == NodeRole::Manager)?;
         Some(format!("This manager does not work: {reason}"))
     }
 
     /// The message for users while this node's manager is down or blocked on its disk, if its worker uses another
     /// manager.
-    pub(super) fn why_another_is_asked(&self) -> Option<String> {
+    pub(super) fn manager_fallback_reason(&self) -> Option<String> {
         let manager = self.manager.borrow().clone();
         let words = match manager {
-            Some(manager) => manager.raft().hindrance()?,
-            None => self.why_no_manager()?,
+            Some(manager) => manager.raft().unavailable_reason()?,
+            None => self.manager_error()?,
         };
-        (self.managers.in_use()? != self.state().advertise_addr).then_some(words)
+        (self.managers.current_addr()? != self.state().advertise_addr).then_some(words)
     }
 
     /// Who this node is.
@@ -176,7 +176,7 @@ impl Active {
     pub(super) fn info(&self) -> InfoResponse {
         let state = self.state().clone();
         let manager = self.manager.borrow().clone();
-        let certificate = self.certificate_trouble().unwrap_or_default();
+        let certificate = self.certificate_error().unwrap_or_default();
         let errors = [certificate, get(&self.error), get(&self.worker_error)];
         let error = errors.into_iter().filter(|error| !error.is_empty()).collect::<Vec<_>>().join("; ");
         let joined = manager.as_ref().is_none_or(|m| *m.membership().borrow() == Membership::Member);
@@ -200,14 +200,14 @@ impl Active {
             info.error = get(&self.address_trouble);
         }
         if info.error.is_empty() {
-            info.error = manager.as_ref().map(|manager| manager.address_trouble()).unwrap_or_default();
+            info.error = manager.as_ref().map(|manager| manager.address_error()).unwrap_or_default();
         }
         if info.error.is_empty() {
             info.error = self.session_trouble.borrow().clone().unwrap_or_default();
         }
         if let Some(manager) = manager {
             if info.error.is_empty() {
-                info.error = manager.raft().trouble().unwrap_or_default();
+                info.error = manager.raft().storage_error().unwrap_or_default();
             }
             let view = manager.raft().view();
             let managers = view.nodes().values().filter(|node| node.role == NodeRole::Manager).count();
@@ -224,16 +224,16 @@ impl Active {
             };
         }
         if info.error.is_empty() {
-            info.error = crate::model::Node::message_of(&self.disk_trouble.borrow());
+            info.error = crate::model::Node::disk_error_message(&self.disk_trouble.borrow());
         }
         info
     }
 
     /// Answers an init or a join once the node has become what was asked for.
-    pub(super) async fn answer_when_ready(self: Arc<Self>, answer: Started) {
+    pub(super) async fn respond_when_ready(self: Arc<Self>, answer: StartResponder) {
         match answer {
-            Started::Init(answer) => answer.send(self.wait_for_swarm().await),
-            Started::Join(answer) => answer.send(self.wait_for_membership().await),
+            StartResponder::Init(answer) => answer.send(self.wait_for_swarm().await),
+            StartResponder::Join(answer) => answer.send(self.wait_for_membership().await),
         }
     }
 
@@ -241,7 +241,8 @@ impl Active {
         let manager = self.manager.borrow().clone();
         let manager = manager.ok_or_else(|| NodeError::refused(ErrorKind::Internal, self.info().error))?;
         let mut views = manager.raft().watch();
-        let ready = self.clock().limit(self.config.timing.request(), views.wait_for(|view| view.cluster().is_some()));
+        let ready =
+            self.clock().timeout(self.config.timing.request_timeout(), views.wait_for(|view| view.cluster().is_some()));
         // Not held on to: the guard of the watch would lock it while waiting below.
         let view = match ready.await {
             Ok(Ok(view)) => view.clone(),
@@ -253,7 +254,7 @@ impl Active {
             }
         };
         let _ = manager.membership().wait_for(|membership| *membership == Membership::Member).await;
-        self.wait_for_lock(&view).await?;
+        self.wait_for_autolock(&view).await?;
         let root = view.cluster().and_then(|cluster| cluster.root_ca.clone());
         Ok(InitResponse {
             node_id: self.identity().node_id.into(),
@@ -263,10 +264,10 @@ impl Active {
     }
 
     /// If autolock is on, waits until the keys on disk are encrypted, so that a restarted agent is locked.
-    async fn wait_for_lock(&self, view: &View) -> Result<(), NodeError> {
+    async fn wait_for_autolock(&self, view: &View) -> Result<(), NodeError> {
         let Some(cluster) = view.cluster() else { return Ok(()) };
-        let locked = self.files.keys().follow(cluster.unlock_version);
-        self.clock().limit(self.config.timing.request(), locked).await.map_err(|_| {
+        let locked = self.files.keys().wait_for_lock_version(cluster.unlock_version);
+        self.clock().timeout(self.config.timing.request_timeout(), locked).await.map_err(|_| {
             let words = "this manager's keys are not encrypted with the swarm's unlock key yet; see the agent's log";
             NodeError::refused(ErrorKind::Timeout, words)
         })
@@ -274,7 +275,7 @@ impl Active {
 
     async fn wait_for_membership(&self) -> Result<JoinResponse, NodeError> {
         let identity = self.identity();
-        let limit = self.config.timing.request() * 2;
+        let limit = self.config.timing.request_timeout() * 2;
         let arrived = async {
             if identity.role == NodeRole::Manager {
                 let mut manager = self.manager.subscribe();
@@ -284,7 +285,7 @@ impl Active {
             self.session.subscribe().wait_for(Option::is_some).await.ok()?;
             Some(())
         };
-        if self.clock().limit(limit, arrived).await.ok().flatten().is_none() {
+        if self.clock().timeout(limit, arrived).await.ok().flatten().is_none() {
             let reason = self.session_trouble.borrow().clone();
             let reason = reason.map(|reason| format!(" So far there is {reason}")).unwrap_or_default();
             return Err(NodeError::refused(
@@ -297,7 +298,7 @@ impl Active {
         }
         let manager = self.manager.borrow().clone();
         if let Some(manager) = manager {
-            self.wait_for_lock(&manager.raft().view()).await?;
+            self.wait_for_autolock(&manager.raft().view()).await?;
         }
         Ok(JoinResponse { node_id: identity.node_id.into(), role: identity.role.into() })
     }
@@ -306,11 +307,11 @@ impl Active {
     /// left for the user to do.
     ///
     /// # Errors
-    /// If a manager would leave without `force`, or files cannot be removed: then [`Active::is_stopped`], and the node is
+    /// If a manager would leave without `force`, or files cannot be removed: then [`ActiveNode::is_stopped`], and the node is
     /// still in the swarm.
     pub(super) async fn leave(&self, force: bool, layout: &Layout) -> Result<Option<String>, NodeError> {
         if !force {
-            self.see_demotion_through().await;
+            self.wait_for_demotion().await;
         }
         let manager = self.manager.borrow().clone();
         let has_state = self.role() == NodeRole::Manager && self.files.raft_dir().exists();
@@ -322,7 +323,7 @@ impl Active {
         let mut warnings = Vec::new();
         if let Some(manager) = manager {
             if !force {
-                return Err(NodeError::refused(ErrorKind::Conflict, refusal(manager.raft())));
+                return Err(NodeError::refused(ErrorKind::Conflict, manager_leave_error(manager.raft())));
             }
             if let Err(reason) = self.leave_raft(manager.raft()).await {
                 tracing::warn!(reason, "left without telling the other managers");
@@ -335,14 +336,14 @@ impl Active {
         }
         self.stop().await;
         self.sign_off().await;
-        if let Err(error) = self.clear_machine().await {
+        if let Err(error) = self.clean_up_host().await {
             // The others do not count on this node any more: it must not stay half a member for a container's sake.
             warnings.push(format!(
                 "this node left, but not all of its tasks' containers and networks could be removed ({error}): see \
                  \"skep ps -a\" and remove them with \"skep rm -f\""
             ));
         }
-        layout.forget()?;
+        layout.remove_swarm_state()?;
         Ok(Some(warnings.join("; ")).filter(|warning| !warning.is_empty()))
     }
 
@@ -351,7 +352,7 @@ impl Active {
         self.stop.is_cancelled()
     }
 
-    async fn clear_machine(&self) -> Result<(), ExecutorError> {
+    async fn clean_up_host(&self) -> Result<(), ExecutorError> {
         for _ in 1..CLEAR_ATTEMPTS {
             match self.config.executor.leave().await {
                 Ok(()) => return Ok(()),
@@ -367,16 +368,18 @@ impl Active {
     async fn sign_off(&self) {
         let asking = async {
             for _ in self.managers.known() {
-                let channel = self.managers.channel(Lane::Calls).await.map_err(|error| error.to_string())?;
+                let channel = self.managers.channel(ConnectionKind::Calls).await.map_err(|error| error.to_string())?;
                 match DispatcherClient::new(channel).sign_off(api::SignOffRequest {}).await {
                     Ok(_) => return Ok(()),
-                    Err(status) => tracing::debug!(reason = crate::transport::explain(&status), "not signed off there"),
+                    Err(status) => {
+                        tracing::debug!(reason = crate::transport::describe_status(&status), "not signed off there")
+                    }
                 }
-                self.managers.failed();
+                self.managers.fail_over();
             }
             Err("no manager answers".to_owned())
         };
-        let asked = self.clock().limit(self.config.timing.scale(3000), asking).await;
+        let asked = self.clock().timeout(self.config.timing.scale(3000), asking).await;
         match asked.unwrap_or_else(|_| Err("no answer in time".into())) {
             Ok(()) => self.clock().sleep(crate::agent::DRAIN_DEFAULT).await,
             Err(reason) => tracing::info!(reason, "left without signing off"),
@@ -385,7 +388,7 @@ impl Active {
 
     /// Waits until a manager that is being demoted is a worker, or the timeout passes: the other managers learn of a
     /// demotion first.
-    async fn see_demotion_through(&self) {
+    async fn wait_for_demotion(&self) {
         if self.manager.borrow().is_none() {
             return;
         }
@@ -395,12 +398,12 @@ impl Active {
                 let _ = self.manager.subscribe().wait_for(Option::is_none).await;
             }
         };
-        let _ = self.clock().limit(timing.leader_wait(), through).await;
+        let _ = self.clock().timeout(timing.leader_wait_timeout(), through).await;
     }
 
     /// Whether the leader has this node as a worker, or is about to.
     async fn is_demoted(&self) -> bool {
-        let Ok(channel) = self.managers.channel(Lane::Calls).await else { return false };
+        let Ok(channel) = self.managers.channel(ConnectionKind::Calls).await else { return false };
         let mut request = tonic::Request::new(api::GetNodeRequest { r#ref: self.identity().node_id.into() });
         request.set_timeout(self.config.timing.scale(3000));
         match ControlClient::new(channel).get_node(request).await {
@@ -419,11 +422,12 @@ impl Active {
         let timing = self.config.timing;
         let leaving = async {
             if raft.leadership().borrow().leading {
-                raft.hand_over().await.map_err(|error| error.to_string())?;
+                raft.transfer_leadership().await.map_err(|error| error.to_string())?;
             }
             let mut leadership = raft.leadership();
             let other = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|l| l.raft_id != raft.id()));
-            let other = self.clock().limit(timing.leader_wait(), other).await.map_err(|_| "there is no leader")?;
+            let other =
+                self.clock().timeout(timing.leader_wait_timeout(), other).await.map_err(|_| "there is no leader")?;
             let leader = other.map_err(|error| error.to_string())?.leader.clone();
             let addr = leader.map(|leader| leader.addr).unwrap_or_default();
             let channel = self.peers.channel(&addr).map_err(|error| error.to_string())?;
@@ -432,16 +436,16 @@ impl Active {
             match client.leave_raft(request).await {
                 // It was demoted or removed, and has not heard of it yet.
                 Err(status) if status.code() == tonic::Code::PermissionDenied => Ok(()),
-                left => left.map(drop).map_err(|status| crate::transport::explain(&status)),
+                left => left.map(drop).map_err(|status| crate::transport::describe_status(&status)),
             }
         };
         // Another leader first, then out of the voters and out of the members.
-        let limit = timing.leader_wait() + timing.request() * 2;
-        self.clock().limit(limit, leaving).await.unwrap_or_else(|_| Err("no answer in time".into()))
+        let limit = timing.leader_wait_timeout() + timing.request_timeout() * 2;
+        self.clock().timeout(limit, leaving).await.unwrap_or_else(|_| Err("no answer in time".into()))
     }
 
-    fn outside(&self) -> Outside {
-        self.config.outside(Some(self.tls.clone()))
+    fn external_ca_client(&self) -> ExternalCaClient {
+        self.config.external_ca_client(Some(self.tls.clone()))
     }
 
     fn clock(&self) -> &dyn Clock {
@@ -461,15 +465,15 @@ impl Active {
     }
 
     fn start_worker(self: &Arc<Self>) {
-        self.tasks.spawn(self.clone().work());
+        self.tasks.spawn(self.clone().supervise_worker());
     }
 
     /// Runs the worker, and again after a while if it cannot run: a disk that is full today may not be tomorrow.
-    async fn work(self: Arc<Self>) {
+    async fn supervise_worker(self: Arc<Self>) {
         while !self.stop.is_cancelled() {
             let stop = self.stop.child_token();
             *self.worker.lock().unwrap_or_else(PoisonError::into_inner) = stop.clone();
-            join3(self.work_until(stop.clone()), self.serve_nodes(stop.clone()), self.call_on_nodes(stop)).await;
+            join3(self.run_worker(stop.clone()), self.serve_nodes(stop.clone()), self.announce_new_address(stop)).await;
         }
     }
 
@@ -477,14 +481,15 @@ impl Active {
     async fn serve_nodes(self: &Arc<Self>, stop: CancellationToken) {
         let Some(shelf) = self.config.executor.shelf() else { return };
         let clock = self.config.surroundings.clock.clone();
-        let exchange = Exchange::new(shelf, self.managers.clone(), self.tls.clone(), self.config.timing, clock);
+        let exchange = ImageExchange::new(shelf, self.managers.clone(), self.tls.clone(), self.config.timing, clock);
         self.config.executor.meet(Arc::new(exchange.clone()));
-        let addr = super::addresses::for_nodes(&self.state());
-        let services = self.hear_of_moves().add_service(api::upgrade_server::UpgradeServer::from_arc(Arc::clone(self)));
+        let addr = super::addresses::node_port_address(&self.state());
+        let services =
+            self.address_change_routes().add_service(api::upgrade_server::UpgradeServer::from_arc(Arc::clone(self)));
         exchange.run(&addr, services, self.session.subscribe(), stop).await;
     }
 
-    async fn work_until(&self, stop: CancellationToken) {
+    async fn run_worker(&self, stop: CancellationToken) {
         let state = self.state().clone();
         let config = AgentConfig {
             node_id: state.node_id.into(),
@@ -502,7 +507,7 @@ impl Active {
             surroundings: self.config.surroundings.clone(),
         };
         while let Err(source) = Agent::new(config.clone()).run(stop.clone()).await {
-            let error = context("use", &config.state_dir)(source);
+            let error = file_error("use", &config.state_dir)(source);
             let reason = chain(&error);
             tracing::error!(error = reason, "the worker cannot run");
             set(&self.worker_error, reason);
@@ -521,14 +526,14 @@ impl Active {
             Some(listener) => listener,
             None => bind(&state.listen_addr).await?,
         };
-        self.peers.take_shortcut(super::addresses::way_to_itself(&state));
-        let parts = Parts {
+        self.peers.set_address_override(super::addresses::hairpin_shortcut(&state));
+        let parts = ManagerDeps {
             files: self.files.clone(),
             state,
             tls: self.tls.clone(),
             peers: self.peers.clone(),
             managers: self.managers.clone(),
-            outside: self.outside(),
+            outside: self.external_ca_client(),
             timing: self.config.timing,
             surroundings: self.config.surroundings.clone(),
             disk: Arc::new(SystemFiles::default()),
@@ -543,7 +548,7 @@ impl Active {
     }
 
     async fn stop_manager(&self) {
-        self.peers.take_shortcut(None);
+        self.peers.set_address_override(None);
         let manager = self.manager.send_replace(None);
         if let Some(manager) = manager {
             manager.stop().await;
@@ -551,16 +556,16 @@ impl Active {
     }
 
     /// Follows what the leader says of this node: its role, and who the managers are.
-    async fn follow_role(self: Arc<Self>) {
+    async fn reconcile_role(self: Arc<Self>) {
         let mut session = self.session.subscribe();
         let mut delay = self.config.timing.scale(100);
         loop {
             let message = session.borrow_and_update().clone();
             let followed = match message {
-                Some(message) => self.follow(&message).await,
+                Some(message) => self.apply_session_message(&message).await,
                 None => Ok(()),
             };
-            match followed.and(self.supervise().await) {
+            match followed.and(self.supervise_manager().await) {
                 Ok(()) => {
                     self.set_error(String::new());
                     delay = self.config.timing.scale(100);
@@ -580,7 +585,7 @@ impl Active {
         }
     }
 
-    async fn follow(&self, message: &SessionMessage) -> Result<(), NodeError> {
+    async fn apply_session_message(&self, message: &SessionMessage) -> Result<(), NodeError> {
         if !message.managers.is_empty() {
             let (mut managers, own) = (message.managers.clone(), self.state().clone());
             // The message may be from before it has moved, and is the last if it is the only manager.
@@ -588,24 +593,24 @@ impl Active {
             {
                 manager.addr.clone_from(&own.advertise_addr);
             }
-            self.know_managers(managers)?;
+            self.update_managers(managers)?;
         }
         let wanted = message.node.as_ref().map(api::Node::role);
         if wanted.is_some_and(|role| role != self.role()) {
-            self.renew().await?;
+            self.renew_certificate().await?;
         }
-        self.follow_authority(message).await?;
+        self.apply_root_rotation(message).await?;
         let manager = self.manager.borrow().clone();
         if let (Some(manager), Some(node)) = (manager, &message.node)
             && node.role() == NodeRole::Manager
         {
-            manager.confirm(node.manager_status.as_ref()).await;
+            manager.verify_membership(node.manager_status.as_ref()).await;
         }
         Ok(())
     }
 
     /// Uses these managers from now on, and persists them.
-    fn know_managers(&self, managers: Vec<api::ManagerPeer>) -> Result<(), NodeError> {
+    fn update_managers(&self, managers: Vec<api::ManagerPeer>) -> Result<(), NodeError> {
         let known: Vec<KnownManager> =
             managers.iter().map(|m| KnownManager { node_id: m.node_id.clone(), addr: m.addr.clone() }).collect();
         self.managers.set(managers);
@@ -613,14 +618,14 @@ impl Active {
             let mut state = self.state();
             let changed = state.managers != known;
             state.managers = known;
-            state.detours = self.managers.detours();
+            state.detours = self.managers.fallback_addrs();
             changed.then(|| state.clone())
         };
         changed.map_or(Ok(()), |state| self.files.save_state(&state))
     }
 
     /// Makes the manager run or not run, as the certificate says; starts it again when it has failed.
-    async fn supervise(&self) -> Result<(), NodeError> {
+    async fn supervise_manager(&self) -> Result<(), NodeError> {
         let _replacing = self.replacing.lock().await;
         let manager = self.manager.borrow().clone();
         match (self.role(), manager) {
@@ -631,16 +636,16 @@ impl Active {
             (NodeRole::Worker, Some(_)) => {
                 tracing::info!("no longer a manager");
                 self.stop_manager().await;
-                self.forget_raft()
+                self.remove_raft_state()
             }
             // Its manager could not run. If it is promoted again, it must start with empty state.
-            (NodeRole::Worker, None) if self.files.raft_dir().exists() => self.forget_raft(),
+            (NodeRole::Worker, None) if self.files.raft_dir().exists() => self.remove_raft_state(),
             (NodeRole::Manager, Some(manager)) => {
                 if *manager.membership().borrow() == Membership::Removed {
                     tracing::warn!("this manager was removed from raft while it was away; it joins as a new member");
                     self.stop_manager().await;
                     // With it, the node would found a swarm of its own.
-                    super::bootstrap::done(&self.files.bootstrap())?;
+                    super::bootstrap::remove_file(&self.files.bootstrap_path())?;
                     return remove_dir(&self.files.raft_dir());
                 }
                 let failed = manager.raft().leadership().borrow().failed.clone();
@@ -648,7 +653,7 @@ impl Active {
                     self.stop_manager().await;
                     return Err(NodeError::refused(ErrorKind::Internal, format!("raft has stopped: {reason}")));
                 }
-                manager.raft().look_for_room().await;
+                manager.raft().recheck_disk_space().await;
                 Ok(())
             }
             (NodeRole::Worker, None) => Ok(()),
@@ -656,8 +661,8 @@ impl Active {
     }
 
     /// Removes what only a manager has.
-    fn forget_raft(&self) -> Result<(), NodeError> {
-        super::bootstrap::done(&self.files.bootstrap())?;
+    fn remove_raft_state(&self) -> Result<(), NodeError> {
+        super::bootstrap::remove_file(&self.files.bootstrap_path())?;
         remove_dir(&self.files.raft_dir())?;
         self.files.keys().reset()
     }
@@ -673,8 +678,8 @@ impl Active {
             return Ok(view);
         }
         // Killed before the first objects were committed, or all of them.
-        match super::bootstrap::load(&self.files.bootstrap(), &key)? {
-            Some(first) => super::bootstrap::view(&first)
+        match super::bootstrap::load(&self.files.bootstrap_path(), &key)? {
+            Some(first) => super::bootstrap::to_view(&first)
                 .map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string())),
             None => Ok(view),
         }
@@ -690,7 +695,7 @@ fn get(text: &Mutex<String>) -> String {
 }
 
 /// Docker's message for a manager that tries to leave.
-fn refusal(raft: &RaftNode) -> String {
+fn manager_leave_error(raft: &RaftNode) -> String {
     let mut text = String::from("You are attempting to leave the swarm on a node that is participating as a manager. ");
     let members = raft.members();
     let voters = members.iter().filter(|member| member.voter);

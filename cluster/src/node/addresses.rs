@@ -3,31 +3,31 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use super::setup::Addresses;
-use super::state::{Own, State};
+use super::state::{LocalAddressFlags, State};
 use crate::transport::{address_towards, join_host_port};
 
 /// Destination for finding the host's outbound address when no other manager is known (RFC 5737: unassigned, and
 /// nothing is sent).
-const OUTSIDE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
+const ROUTE_PROBE_ADDR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 /// So many addresses of a machine are remembered: some get another every day.
-const BESIDE_MAX: usize = 8;
+const OTHER_ADDRESSES_MAX: usize = 8;
 
 /// What has changed.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Finding {
+pub(super) enum AddressChange {
     /// Nothing.
     Same,
     /// Only what is known of the addresses, and of those beside them.
-    Seen(Own, Vec<IpAddr>),
+    Seen(LocalAddressFlags, Vec<IpAddr>),
     /// The machine has others.
     Moved(Addresses),
     /// This address is gone, and the route to the other nodes uses an address that the host already had alongside it.
     Lost(IpAddr),
 }
 
-impl Finding {
+impl AddressChange {
     /// The error that only the host's administrator can fix, with the remedy; "" if there is none.
-    pub(super) fn trouble(&self) -> String {
+    pub(super) fn error_message(&self) -> String {
         let Self::Lost(ip) = self else { return String::new() };
         format!(
             "the machine has lost {ip}, at which other nodes reach this one, and takes no address that it had beside it: \
@@ -38,16 +38,16 @@ impl Finding {
 }
 
 /// Looks at the machine.
-pub(super) fn look(state: &State) -> Finding {
+pub(super) fn detect_change(state: &State) -> AddressChange {
     let others = state.managers.iter().filter(|manager| manager.addr != state.advertise_addr);
-    let target = others.filter_map(|manager| manager.addr.parse().ok()).next().unwrap_or(OUTSIDE);
+    let target = others.filter_map(|manager| manager.addr.parse().ok()).next().unwrap_or(ROUTE_PROBE_ADDR);
     let outward = address_towards(target).ok();
-    let to_world = address_towards(OUTSIDE).ok();
-    compare(state, is_here, outward, to_world)
+    let to_world = address_towards(ROUTE_PROBE_ADDR).ok();
+    compare(state, is_local_address, outward, to_world)
 }
 
 /// Only that there is no such address says that it is gone.
-fn is_here(ip: IpAddr) -> bool {
+fn is_local_address(ip: IpAddr) -> bool {
     match UdpSocket::bind((ip, 0)) {
         Err(error) => error.kind() != std::io::ErrorKind::AddrNotAvailable,
         Ok(_) => true,
@@ -56,8 +56,8 @@ fn is_here(ip: IpAddr) -> bool {
 
 /// Where the node listens for other nodes: at its data path address, or where a manager would if the machine has never had that one,
 /// as in a cloud that translates public addresses.
-pub(super) fn for_nodes(state: &State) -> String {
-    let is_translated = !state.own.data_path && !state.data_path_addr.parse::<IpAddr>().is_ok_and(is_here);
+pub(super) fn node_port_address(state: &State) -> String {
+    let is_translated = !state.own.data_path && !state.data_path_addr.parse::<IpAddr>().is_ok_and(is_local_address);
     match state.listen_addr.parse::<SocketAddr>() {
         Ok(listen) if is_translated => listen.ip().to_string(),
         _ => state.data_path_addr.clone(),
@@ -66,14 +66,14 @@ pub(super) fn for_nodes(state: &State) -> String {
 
 /// A manager's advertised address, if the host has never had it, and the local address to use instead: not every NAT
 /// router supports hairpinning.
-pub(super) fn way_to_itself(state: &State) -> Option<(SocketAddr, SocketAddr)> {
+pub(super) fn hairpin_shortcut(state: &State) -> Option<(SocketAddr, SocketAddr)> {
     let advertise: SocketAddr = state.advertise_addr.parse().ok()?;
     let mut listen: SocketAddr = state.listen_addr.parse().ok()?;
     if listen.ip().is_unspecified() {
         let loopback = if listen.is_ipv4() { IpAddr::V4(Ipv4Addr::LOCALHOST) } else { IpAddr::V6(Ipv6Addr::LOCALHOST) };
         listen.set_ip(loopback);
     }
-    (!state.own.advertise && !is_here(advertise.ip())).then_some((advertise, listen))
+    (!state.own.advertise && !is_local_address(advertise.ip())).then_some((advertise, listen))
 }
 
 /// `outward` is the address from which the machine reaches the others now, `to_world` that of its default route.
@@ -82,32 +82,40 @@ fn compare(
     is_own: impl Fn(IpAddr) -> bool,
     outward: Option<IpAddr>,
     to_world: Option<IpAddr>,
-) -> Finding {
+) -> AddressChange {
     let (Ok(advertise), Ok(data_path)) = (state.advertise_addr.parse::<SocketAddr>(), state.data_path_addr.parse())
     else {
-        return Finding::Same;
+        return AddressChange::Same;
     };
-    let seen = Own { advertise: is_own(advertise.ip()), data_path: is_own(data_path) };
-    let lost =
-        Own { advertise: state.own.advertise && !seen.advertise, data_path: state.own.data_path && !seen.data_path };
+    let seen = LocalAddressFlags { advertise: is_own(advertise.ip()), data_path: is_own(data_path) };
+    let lost = LocalAddressFlags {
+        advertise: state.own.advertise && !seen.advertise,
+        data_path: state.own.data_path && !seen.data_path,
+    };
     if !lost.advertise && !lost.data_path {
-        let own =
-            Own { advertise: state.own.advertise || seen.advertise, data_path: state.own.data_path || seen.data_path };
+        let own = LocalAddressFlags {
+            advertise: state.own.advertise || seen.advertise,
+            data_path: state.own.data_path || seen.data_path,
+        };
         let mut beside = state.beside.clone();
         for ip in outward.into_iter().chain(to_world) {
             if !beside.contains(&ip) {
                 beside.insert(0, ip);
             }
         }
-        beside.truncate(BESIDE_MAX);
-        return if own == state.own && beside == state.beside { Finding::Same } else { Finding::Seen(own, beside) };
+        beside.truncate(OTHER_ADDRESSES_MAX);
+        return if own == state.own && beside == state.beside {
+            AddressChange::Same
+        } else {
+            AddressChange::Seen(own, beside)
+        };
     }
     // Without a way out the machine has no address yet, and not another one.
-    let Some(outward) = outward.filter(|ip| !ip.is_unspecified() && is_own(*ip)) else { return Finding::Same };
+    let Some(outward) = outward.filter(|ip| !ip.is_unspecified() && is_own(*ip)) else { return AddressChange::Same };
     // A private link or VPN is down, or not up yet. On the public link the node would be cut off, or its traffic
     // exposed.
     if state.beside.contains(&outward) {
-        return Finding::Lost(if lost.advertise { advertise.ip() } else { data_path });
+        return AddressChange::Lost(if lost.advertise { advertise.ip() } else { data_path });
     }
     let listen = match state.listen_addr.parse::<SocketAddr>() {
         Ok(listen) if !is_own(listen.ip()) => join_host_port(outward, listen.port()),
@@ -116,14 +124,14 @@ fn compare(
     let advertise = if lost.advertise { join_host_port(outward, advertise.port()) } else { advertise.to_string() };
     // VXLAN between the nodes is IPv4.
     let data_path = if lost.data_path && outward.is_ipv4() { outward } else { data_path };
-    Finding::Moved(Addresses { listen, advertise, data_path: data_path.to_string() })
+    AddressChange::Moved(Addresses { listen, advertise, data_path: data_path.to_string() })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn state(own: Own) -> State {
+    fn state(own: LocalAddressFlags) -> State {
         let text = r#"{"version": 1, "node_id": "n", "cluster_id": "c", "listen_addr": "0.0.0.0:2377",
             "advertise_addr": "10.0.0.5:2377", "data_path_addr": "10.0.0.5", "managers": []}"#;
         State { own, ..serde_json::from_str(text).unwrap() }
@@ -134,23 +142,23 @@ mod tests {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let has =
             |own: &'static [&str]| move |asked: IpAddr| asked.is_unspecified() || own.contains(&&*asked.to_string());
-        let both = Own { advertise: true, data_path: true };
+        let both = LocalAddressFlags { advertise: true, data_path: true };
         let outward = Some(ip("10.0.0.6"));
         let (old, public) = (ip("10.0.0.5"), ip("203.0.113.5"));
-        let first = compare(&state(Own::default()), has(&["10.0.0.5"]), Some(old), Some(public));
-        assert_eq!(first, Finding::Seen(both, vec![public, old]));
+        let first = compare(&state(LocalAddressFlags::default()), has(&["10.0.0.5"]), Some(old), Some(public));
+        assert_eq!(first, AddressChange::Seen(both, vec![public, old]));
         let state = |own| State { beside: vec![public, old], ..state(own) };
-        assert_eq!(compare(&state(both), has(&["10.0.0.5"]), Some(old), None), Finding::Same);
+        assert_eq!(compare(&state(both), has(&["10.0.0.5"]), Some(old), None), AddressChange::Same);
         // Behind a translation of addresses, say.
-        let translated = compare(&state(Own::default()), has(&["10.0.0.6"]), outward, outward);
-        assert_eq!(translated, Finding::Seen(Own::default(), vec![ip("10.0.0.6"), public, old]));
-        assert_eq!(compare(&state(both), has(&[]), None, None), Finding::Same);
+        let translated = compare(&state(LocalAddressFlags::default()), has(&["10.0.0.6"]), outward, outward);
+        assert_eq!(translated, AddressChange::Seen(LocalAddressFlags::default(), vec![ip("10.0.0.6"), public, old]));
+        assert_eq!(compare(&state(both), has(&[]), None, None), AddressChange::Same);
         let moved = |advertise: &str, data_path: &str| {
             let (listen, advertise, data_path) = ("0.0.0.0:2377".into(), advertise.into(), data_path.into());
-            Finding::Moved(Addresses { listen, advertise, data_path })
+            AddressChange::Moved(Addresses { listen, advertise, data_path })
         };
         assert_eq!(compare(&state(both), has(&["10.0.0.6"]), outward, None), moved("10.0.0.6:2377", "10.0.0.6"));
-        let data_path = Own { data_path: true, ..Own::default() };
+        let data_path = LocalAddressFlags { data_path: true, ..LocalAddressFlags::default() };
         assert_eq!(compare(&state(data_path), has(&["10.0.0.6"]), outward, None), moved("10.0.0.5:2377", "10.0.0.6"));
     }
 
@@ -159,15 +167,18 @@ mod tests {
         let text = r#"{"version": 1, "node_id": "n", "cluster_id": "c", "listen_addr": "0.0.0.0:2377",
             "advertise_addr": "192.0.2.7:2377", "data_path_addr": "192.0.2.7", "managers": [{"addr": "127.0.0.1:2377"}],
             "own": {"advertise": true, "data_path": true}, "beside": ["127.0.0.1"]}"#;
-        let found = look(&serde_json::from_str(text).unwrap());
-        assert_eq!(found, Finding::Lost(IpAddr::from([192, 0, 2, 7])));
-        assert!(found.trouble().contains("has lost 192.0.2.7"));
+        let found = detect_change(&serde_json::from_str(text).unwrap());
+        assert_eq!(found, AddressChange::Lost(IpAddr::from([192, 0, 2, 7])));
+        assert!(found.error_message().contains("has lost 192.0.2.7"));
     }
 
     #[test]
     fn a_node_waits_only_for_an_address_that_the_machine_has_had() {
         let at = |addr: &str, data_path| {
-            for_nodes(&State { data_path_addr: addr.into(), ..state(Own { advertise: false, data_path }) })
+            node_port_address(&State {
+                data_path_addr: addr.into(),
+                ..state(LocalAddressFlags { advertise: false, data_path })
+            })
         };
         assert_eq!(at("127.0.0.1", false), "127.0.0.1");
         assert_eq!(at("192.0.2.7", true), "192.0.2.7");

@@ -15,20 +15,20 @@ use crate::error;
 use crate::model::NodeRole;
 use crate::raft::RaftNode;
 use crate::store::{Store, View};
-use crate::transport::access::{Access, Place, allows, rule};
-use crate::transport::{Caller, Complaints, Peer};
+use crate::transport::access::{Access, HandledBy, allows, method_rule};
+use crate::transport::{Caller, LogThrottle, Peer};
 
 /// The header with the original caller of a request that a manager forwards. Only managers may set it.
 pub(super) const CALLER: &str = "skep-caller";
 /// In [`CALLER`]: a node that has no certificate.
-const NOBODY: &str = "-";
+const ANONYMOUS: &str = "-";
 const RAFT: &str = "/skep.v1.Raft";
 
 /// A request's method and caller.
 #[derive(Debug, Clone)]
-pub(super) struct Call {
+pub(super) struct IncomingCall {
     pub path: String,
-    pub place: Place,
+    pub place: HandledBy,
     /// Whose request it is.
     pub caller: Option<Caller>,
     /// Another manager has passed it on.
@@ -37,14 +37,15 @@ pub(super) struct Call {
     peer: Peer,
 }
 
-impl Call {
+impl IncomingCall {
     /// Reads it from a request's head.
     ///
     /// # Errors
     /// If the method does not exist, or a non-manager sets the caller header.
-    pub(super) fn read(request: &mut Request<Body>) -> Result<Call, Status> {
+    pub(super) fn from_request(request: &mut Request<Body>) -> Result<IncomingCall, Status> {
         let path = request.uri().path().to_owned();
-        let (access, place, _) = rule(&path).ok_or_else(|| Status::unimplemented(format!("unknown method {path}")))?;
+        let (access, place, _) =
+            method_rule(&path).ok_or_else(|| Status::unimplemented(format!("unknown method {path}")))?;
         let peer = request.extensions().get::<Peer>().cloned().unwrap_or_default();
         let header = request.headers_mut().remove(CALLER);
         let passed_on = header.is_some();
@@ -57,7 +58,7 @@ impl Call {
             Some(value) => read_caller(&value)?,
             None => peer.caller.clone(),
         };
-        Ok(Call { path, place, caller, passed_on, access, peer })
+        Ok(IncomingCall { path, place, caller, passed_on, access, peer })
     }
 
     /// Authorizes the call by its certificates. A removed node is rejected, however stale the local state is.
@@ -68,7 +69,7 @@ impl Call {
         let view = raft.view();
         for node in [&self.peer.caller, &self.caller].into_iter().flatten() {
             if view.cluster().is_some_and(|cluster| cluster.blacklisted_nodes.contains_key(node.node_id.as_str())) {
-                return Err(Status::permission_denied(error::was_removed(&node.node_id)));
+                return Err(Status::permission_denied(error::node_removed_message(&node.node_id)));
             }
         }
         self.check(self.caller.as_ref().map(|caller| caller.role))?;
@@ -84,16 +85,16 @@ impl Call {
     ///
     /// # Errors
     /// Why it may not.
-    pub(super) fn admit_now(&self, view: &View) -> Result<(), Status> {
+    pub(super) fn admit_on_leader(&self, view: &View) -> Result<(), Status> {
         for node in [&self.peer.caller, &self.caller].into_iter().flatten() {
             if !view.nodes().contains_key(node.node_id.as_str()) {
                 // Removed so long ago that it is no longer noted.
-                return Err(Status::permission_denied(error::was_removed(&node.node_id)));
+                return Err(Status::permission_denied(error::node_removed_message(&node.node_id)));
             }
         }
         let is_demoted = |caller: &Caller| is_worker(caller, view);
         if self.passed_on && self.peer.caller.as_ref().is_none_or(is_demoted) {
-            return Err(self.for_managers());
+            return Err(self.managers_only_error());
         }
         self.check(self.caller.as_ref().map(|caller| if is_demoted(caller) { NodeRole::Worker } else { caller.role }))
     }
@@ -102,23 +103,23 @@ impl Call {
         match (allows(self.access, role), role) {
             (true, _) => Ok(()),
             (false, None) => Err(Status::unauthenticated(format!("{} needs a certificate of this swarm", self.path))),
-            (false, Some(_)) => Err(self.for_managers()),
+            (false, Some(_)) => Err(self.managers_only_error()),
         }
     }
 
-    fn for_managers(&self) -> Status {
+    fn managers_only_error(&self) -> Status {
         let words = format!("{} may be called by managers only", self.path);
         error::status(Code::PermissionDenied, ErrorKind::NotAManager, words)
     }
 
     /// Where a request without a certificate came in. `None` if another manager has let it in.
-    pub(super) fn stranger(&self) -> Option<IpAddr> {
+    pub(super) fn anonymous_source(&self) -> Option<IpAddr> {
         (!self.passed_on).then(|| self.peer.addr.map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip()))
     }
 
     /// Logs a rejection, throttled.
-    pub(super) fn refused(&self, status: &Status, complaints: &Complaints) {
-        let Some(unsaid) = complaints.unsaid(self.peer.addr, status.message()) else { return };
+    pub(super) fn log_rejection(&self, status: &Status, complaints: &LogThrottle) {
+        let Some(unsaid) = complaints.should_log(self.peer.addr, status.message()) else { return };
         let from = self.peer.addr.map(|addr| addr.to_string());
         let node = self.peer.caller.as_ref().map(|caller| caller.node_id.as_str());
         tracing::warn!(path = self.path, from, node, reason = status.message(), unsaid, "refused a request");
@@ -128,11 +129,11 @@ impl Call {
     ///
     /// # Errors
     /// If the caller cannot be written in a header.
-    pub(super) fn header(&self) -> Result<HeaderValue, Status> {
+    pub(super) fn caller_header(&self) -> Result<HeaderValue, Status> {
         let text = match &self.caller {
-            None => NOBODY.to_owned(),
+            None => ANONYMOUS.to_owned(),
             Some(caller) => {
-                let addr = caller.addr.map_or_else(|| NOBODY.to_owned(), |addr| addr.to_string());
+                let addr = caller.addr.map_or_else(|| ANONYMOUS.to_owned(), |addr| addr.to_string());
                 format!("{} {} {} {addr}", caller.node_id, i32::from(caller.role), caller.cluster_id)
             }
         };
@@ -157,13 +158,13 @@ fn has_left_raft(caller: &Caller, view: &View, raft: &RaftNode) -> bool {
 fn read_caller(value: &HeaderValue) -> Result<Option<Caller>, Status> {
     let malformed = || Status::invalid_argument("malformed caller header in a forwarded request");
     let text = value.to_str().map_err(|_| malformed())?;
-    if text == NOBODY {
+    if text == ANONYMOUS {
         return Ok(None);
     }
     let words: Vec<&str> = text.split(' ').collect();
     let [node_id, role, cluster_id, addr] = words.as_slice() else { return Err(malformed()) };
     let role = role.parse().ok().and_then(|role: i32| NodeRole::try_from(role).ok()).ok_or_else(malformed)?;
-    let addr = if *addr == NOBODY { None } else { Some(addr.parse().map_err(|_| malformed())?) };
+    let addr = if *addr == ANONYMOUS { None } else { Some(addr.parse().map_err(|_| malformed())?) };
     Ok(Some(Caller { node_id: (*node_id).into(), role, cluster_id: (*cluster_id).to_owned(), addr }))
 }
 
@@ -171,10 +172,10 @@ fn read_caller(value: &HeaderValue) -> Result<Option<Caller>, Status> {
 mod tests {
     use super::*;
 
-    fn call(caller: Option<Caller>) -> Call {
+    fn call(caller: Option<Caller>) -> IncomingCall {
         let peer = Peer::default();
-        let (path, place, access) = ("/skep.v1.Control/ListNodes".into(), Place::Leader, Access::Manager);
-        Call { path, place, caller, passed_on: false, access, peer }
+        let (path, place, access) = ("/skep.v1.Control/ListNodes".into(), HandledBy::Leader, Access::Manager);
+        IncomingCall { path, place, caller, passed_on: false, access, peer }
     }
 
     #[test]
@@ -187,7 +188,7 @@ mod tests {
         };
         let local = Caller { addr: None, ..caller.clone() };
         for caller in [Some(caller), Some(local), None] {
-            assert_eq!(read_caller(&call(caller.clone()).header().unwrap()).unwrap(), caller);
+            assert_eq!(read_caller(&call(caller.clone()).caller_header().unwrap()).unwrap(), caller);
         }
         for bad in ["", "n 1 c", "n 9 c -", "n x c -", "n 1 c nowhere"] {
             assert!(read_caller(&HeaderValue::from_static(bad)).is_err(), "{bad}");
@@ -202,14 +203,14 @@ mod tests {
         let actions = vec![crate::store::create(node)];
         let mut view = View::default();
         view.apply(&crate::api::StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
-        let asked_by = |peer: &str, caller: &str| Call {
+        let asked_by = |peer: &str, caller: &str| IncomingCall {
             peer: Peer { caller: named(peer), ..Peer::default() },
             passed_on: peer != caller,
             ..call(named(caller))
         };
-        assert!(asked_by("n", "n").admit_now(&view).is_ok());
+        assert!(asked_by("n", "n").admit_on_leader(&view).is_ok());
         for (peer, caller) in [("gone", "gone"), ("n", "gone"), ("gone", "n")] {
-            let refused = asked_by(peer, caller).admit_now(&view).unwrap_err();
+            let refused = asked_by(peer, caller).admit_on_leader(&view).unwrap_err();
             assert_eq!(refused.code(), Code::PermissionDenied);
             assert!(refused.message().starts_with("node gone was removed from the swarm: run"), "{refused}");
         }

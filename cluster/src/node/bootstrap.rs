@@ -9,17 +9,17 @@ use skep_common::ErrorKind;
 use skep_common::duration::{self, nanoseconds};
 
 use super::NodeError;
-use super::layout::{context, write_private};
+use super::layout::{file_error, write_private};
 use crate::api::{InitRequest, StoreAction, StoreTransaction, object, store_action};
 use crate::ca;
-use crate::env::Surroundings;
+use crate::env::AgentEnv;
 use crate::model::subnet::overlap;
 use crate::model::{
     Annotations, Cluster, ClusterSpec, DATA_PATH_PORT_DEFAULT, HEARTBEAT_DEFAULT, HISTORY_DEFAULT, ManagerStatus,
     Network, NetworkSpec, NodeDescription, RootCa, check_heartbeat,
 };
 use crate::raft::DiskKey;
-use crate::store::{ApplyError, LEVEL, TRANSACTION_ACTIONS_MAX, View, create, packed};
+use crate::store::{ApplyError, LEVEL, TRANSACTION_ACTIONS_MAX, View, batch_units, create};
 use crate::transport::Caller;
 
 const CONTEXT: &[u8] = b"bootstrap 1";
@@ -35,7 +35,7 @@ pub(super) fn check_settings(request: &InitRequest) -> Result<(), NodeError> {
     let Some(spec) = &request.spec else { return Ok(()) };
     check_heartbeat(spec.dispatcher_heartbeat_ns).map_err(|text| NodeError::refused(ErrorKind::BadArgument, text))?;
     let refused = |reason| NodeError::refused(ErrorKind::BadArgument, reason);
-    spec.external_cas.iter().try_for_each(ca::check_authority).map_err(refused)
+    spec.external_cas.iter().try_for_each(ca::validate_external_ca).map_err(refused)
 }
 
 /// Cluster, first node and ingress network.
@@ -47,7 +47,7 @@ pub(super) fn first_objects(
     authority: RootCa,
     request: InitRequest,
     description: NodeDescription,
-    surroundings: &Surroundings,
+    surroundings: &AgentEnv,
 ) -> Result<StoreTransaction, NodeError> {
     let port = if request.data_path_port == 0 { DATA_PATH_PORT_DEFAULT } else { request.data_path_port };
     if !(1024..=49151).contains(&port) {
@@ -65,8 +65,8 @@ pub(super) fn first_objects(
             format!("subnet size {subnet_size} is not between 8 and 29"),
         ));
     }
-    let mut spec = complete(request.spec.clone().unwrap_or_default());
-    ca::name_roots(&mut spec, &authority);
+    let mut spec = with_defaults(request.spec.clone().unwrap_or_default());
+    ca::fill_in_ca_certs(&mut spec, &authority);
     let unlock_key = if spec.autolock { ca::UnlockKey::generate().to_string() } else { String::new() };
     let cluster = Cluster {
         id: node.cluster_id.as_str().into(),
@@ -99,7 +99,7 @@ pub(super) fn first_objects(
 }
 
 /// The swarm's settings with defaults where nothing was asked for.
-fn complete(mut spec: ClusterSpec) -> ClusterSpec {
+fn with_defaults(mut spec: ClusterSpec) -> ClusterSpec {
     let annotations = spec.annotations.get_or_insert_default();
     if annotations.name.is_empty() {
         annotations.name = "default".into();
@@ -119,7 +119,7 @@ fn complete(mut spec: ClusterSpec) -> ClusterSpec {
 
 /// How long the node's certificates are valid under these settings.
 pub(super) fn node_validity(spec: Option<&ClusterSpec>) -> Duration {
-    spec.and_then(|spec| duration::given(spec.node_cert_expiry_ns)).unwrap_or(ca::NODE_VALIDITY)
+    spec.and_then(|spec| duration::positive_duration(spec.node_cert_expiry_ns)).unwrap_or(ca::NODE_VALIDITY)
 }
 
 fn check_pools(pools: &[String]) -> Result<Vec<String>, NodeError> {
@@ -151,7 +151,7 @@ fn check_pools(pools: &[String]) -> Result<Vec<String>, NodeError> {
 /// If the file cannot be written.
 pub(super) fn save(path: &Path, key: &DiskKey, transaction: &StoreTransaction) -> Result<(), NodeError> {
     let sealed = key
-        .seal(CONTEXT, transaction.encode_to_vec())
+        .encrypt(CONTEXT, transaction.encode_to_vec())
         .map_err(|error| NodeError::Damaged { path: path.to_owned(), reason: error.to_string() })?;
     write_private(path, &sealed)
 }
@@ -164,10 +164,10 @@ pub(super) fn load(path: &Path, key: &DiskKey) -> Result<Option<StoreTransaction
     let sealed = match std::fs::read(path) {
         Ok(sealed) => sealed,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(context("read", path)(error)),
+        Err(error) => return Err(file_error("read", path)(error)),
     };
     let damaged = |reason: String| NodeError::Damaged { path: path.to_owned(), reason };
-    let plain = key.open(CONTEXT, &sealed).map_err(|error| damaged(error.to_string()))?;
+    let plain = key.decrypt(CONTEXT, &sealed).map_err(|error| damaged(error.to_string()))?;
     StoreTransaction::decode(plain.as_slice()).map(Some).map_err(|error| damaged(error.to_string()))
 }
 
@@ -176,9 +176,9 @@ pub(super) fn load(path: &Path, key: &DiskKey) -> Result<Option<StoreTransaction
 ///
 /// # Errors
 /// If the file cannot be removed.
-pub(super) fn done(path: &Path) -> Result<(), NodeError> {
+pub(super) fn remove_file(path: &Path) -> Result<(), NodeError> {
     match std::fs::remove_file(path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(context("remove", path)(error)),
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(file_error("remove", path)(error)),
         _ => Ok(()),
     }
 }
@@ -187,16 +187,16 @@ pub(super) fn done(path: &Path) -> Result<(), NodeError> {
 ///
 /// # Errors
 /// If they contradict each other: the file is not what was written.
-pub(super) fn view(first: &StoreTransaction) -> Result<View, ApplyError> {
+pub(super) fn to_view(first: &StoreTransaction) -> Result<View, ApplyError> {
     let mut view = View::default();
-    view.raise(first.version_base);
+    view.raise_version_base(first.version_base);
     view.apply(first, view.version_at(1))?;
     Ok(view)
 }
 
 /// What of the first objects is not in the store yet, in transactions that the log can hold. The cluster is last: once
 /// it is there, all are.
-pub(super) fn missing(view: &View, first: StoreTransaction) -> Vec<StoreTransaction> {
+pub(super) fn uncommitted_transactions(view: &View, first: StoreTransaction) -> Vec<StoreTransaction> {
     if view.cluster().is_some() {
         return Vec::new();
     }
@@ -207,7 +207,7 @@ pub(super) fn missing(view: &View, first: StoreTransaction) -> Vec<StoreTransact
     all.retain(|action| !created(action).is_some_and(|object| exists(view, object)));
     all.extend(last);
     let units = all.into_iter().map(|action| vec![action]);
-    let parts = packed(units, TRANSACTION_ACTIONS_MAX).into_iter();
+    let parts = batch_units(units, TRANSACTION_ACTIONS_MAX).into_iter();
     parts.map(|part| StoreTransaction { actions: part.actions, version_base, ..Default::default() }).collect()
 }
 
@@ -231,7 +231,7 @@ fn exists(view: &View, object: &object::Object) -> bool {
 }
 
 /// All that a surviving manager knows, as the first transaction of a swarm with this manager alone.
-pub(super) fn surviving(view: &View, node_id: &str, addr: &str, now_ns: i64) -> StoreTransaction {
+pub(super) fn recovery_transaction(view: &View, node_id: &str, addr: &str, now_ns: i64) -> StoreTransaction {
     let objects = view.snapshot().objects.into_iter().filter_map(|object| object.object);
     let actions = objects
         .map(|mut kept| {
@@ -263,9 +263,9 @@ mod tests {
     #[test]
     fn no_history_is_not_the_same_as_no_word_about_it() {
         let spec = |task_history_limit| ClusterSpec { task_history_limit, ..ClusterSpec::default() };
-        assert_eq!(complete(spec(None)).task_history_limit, Some(5));
-        assert_eq!(complete(spec(Some(0))).task_history_limit, Some(0));
-        assert_eq!(complete(spec(Some(-1))).task_history_limit, Some(-1));
+        assert_eq!(with_defaults(spec(None)).task_history_limit, Some(5));
+        assert_eq!(with_defaults(spec(Some(0))).task_history_limit, Some(0));
+        assert_eq!(with_defaults(spec(Some(-1))).task_history_limit, Some(-1));
     }
 
     #[test]
@@ -278,11 +278,11 @@ mod tests {
             actions.push(create(service));
         }
         let first = StoreTransaction { actions, time_ns: 1, ..Default::default() };
-        let whole = missing(&View::default(), first.clone());
+        let whole = uncommitted_transactions(&View::default(), first.clone());
         assert_eq!(whole.len(), 5, "each part is one service, as two and their frames are too much");
         for cut in 0..=whole.len() {
             let mut view = View::default();
-            let parts = |view: &View| missing(view, first.clone());
+            let parts = |view: &View| uncommitted_transactions(view, first.clone());
             for (index, part) in parts(&view).into_iter().take(cut).enumerate() {
                 view.apply(&part, index as u64 + 1).unwrap();
             }
@@ -300,8 +300,8 @@ mod tests {
         use crate::model::{Node, NodeRole};
         let own = Node { id: "n".into(), role: NodeRole::Worker, ..Node::default() };
         let actions = vec![create(Cluster { id: "c".into(), ..Cluster::default() }), create(own)];
-        let known = view(&StoreTransaction { actions, time_ns: 1, ..Default::default() }).unwrap();
-        let after = view(&surviving(&known, "n", "10.0.0.1:2377", 2)).unwrap();
+        let known = to_view(&StoreTransaction { actions, time_ns: 1, ..Default::default() }).unwrap();
+        let after = to_view(&recovery_transaction(&known, "n", "10.0.0.1:2377", 2)).unwrap();
         let own = &after.nodes()["n"];
         assert_eq!((own.role, own.spec.desired_role), (NodeRole::Manager, NodeRole::Manager));
     }

@@ -3,11 +3,11 @@
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 
-use super::local::Standing;
+use super::local::SwarmStatus;
 
 /// A handle to the status of an agent's node, available once the agent runs. Clones share it.
 #[derive(Clone, Default)]
-pub struct Vitals(pub(super) watch::Sender<Option<Standing>>);
+pub struct Vitals(pub(super) watch::Sender<Option<SwarmStatus>>);
 
 impl Vitals {
     /// Waits until the agent answers at its socket, whatever the node is.
@@ -18,22 +18,28 @@ impl Vitals {
     }
 
     /// Why this node is not fully functional in a swarm; `None` if it is.
-    pub fn hindrance(&self) -> Option<String> {
+    pub fn unready_reason(&self) -> Option<String> {
         let known = self.0.borrow().clone();
         match known {
             None => Some("the agent is starting".to_owned()),
-            Some(Standing::Outside) => Some("this node is in no swarm".to_owned()),
-            Some(Standing::Locked) => Some(super::NodeError::Locked.to_string()),
-            Some(Standing::Damaged(reason)) => Some(reason),
-            Some(Standing::Member(active)) => active.hindrance(),
+            Some(SwarmStatus::Outside) => Some("this node is in no swarm".to_owned()),
+            Some(SwarmStatus::Locked) => Some(super::NodeError::Locked.to_string()),
+            Some(SwarmStatus::Damaged(reason)) => Some(reason),
+            Some(SwarmStatus::Member(active)) => active.health_error(),
         }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `unready_reason`")]
+    pub fn hindrance(&self) -> Option<String> {
+        self.unready_reason()
     }
 
     /// Registers the current metrics: Raft's on a manager, and the whole swarm's on the leader.
     pub fn register(&self, registry: &mut Registry) {
         let known = self.0.borrow().clone();
-        if let Some(Standing::Member(active)) = known {
-            active.register(registry);
+        if let Some(SwarmStatus::Member(active)) = known {
+            active.register_metrics(registry);
         }
     }
 }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::NodeError;
-use super::layout::{context, write_private};
+use super::layout::{file_error, write_private};
 use crate::ca::{CaError, UnlockKey};
 use crate::model::Cluster;
 use crate::raft::DiskKey;
@@ -25,10 +25,10 @@ const PLAIN_BYTES: usize = 32;
 
 /// The file, where it is more than a key.
 #[derive(Debug, Serialize, Deserialize)]
-struct Content {
+struct KeyFile {
     /// Of this format.
     version: u32,
-    /// [`Lock::version`].
+    /// [`Autolock::version`].
     lock: u64,
     /// Whether `keys` is sealed by the unlock key.
     sealed: bool,
@@ -38,17 +38,17 @@ struct Content {
 
 /// The swarm's autolock setting.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Lock {
+pub(super) struct Autolock {
     /// The unlock key, if autolock is on.
     pub key: Option<UnlockKey>,
     /// Grows with every change.
     pub version: u64,
 }
 
-impl Lock {
+impl Autolock {
     /// # Errors
     /// If the swarm's unlock key is malformed.
-    pub(super) fn of(cluster: &Cluster) -> Result<Self, CaError> {
+    pub(super) fn from_cluster(cluster: &Cluster) -> Result<Self, CaError> {
         let key = Some(&cluster.unlock_key).filter(|key| !key.is_empty());
         Ok(Self { key: key.map(|key| UnlockKey::parse(key)).transpose()?, version: cluster.unlock_version })
     }
@@ -59,7 +59,7 @@ impl Lock {
 pub(super) struct Keys {
     path: PathBuf,
     disk: Arc<DiskKey>,
-    lock: watch::Sender<Lock>,
+    lock: watch::Sender<Autolock>,
 }
 
 impl Keys {
@@ -70,7 +70,7 @@ impl Keys {
     pub(super) fn create(path: PathBuf) -> Result<Self, NodeError> {
         let bytes = DiskKey::generate();
         write_private(&path, &bytes)?;
-        Self::new(path, &bytes, Lock::default())
+        Self::new(path, &bytes, Autolock::default())
     }
 
     /// Loads the keys from the file.
@@ -79,26 +79,26 @@ impl Keys {
     /// [`NodeError::Locked`] if they are sealed and no key is given, [`CaError::UnlockKey`] if it is not the one; or the
     /// file cannot be read, or is damaged.
     pub(super) fn open(path: PathBuf, unlock: Option<&UnlockKey>) -> Result<Self, NodeError> {
-        let written = std::fs::read(&path).map_err(context("read", &path))?;
+        let written = std::fs::read(&path).map_err(file_error("read", &path))?;
         if written.len() == PLAIN_BYTES {
-            return Self::new(path, &written, Lock::default());
+            return Self::new(path, &written, Autolock::default());
         }
         let damaged = |reason: String| NodeError::Damaged { path: path.clone(), reason };
-        let content: Content = serde_json::from_slice(&written).map_err(|error| damaged(error.to_string()))?;
+        let content: KeyFile = serde_json::from_slice(&written).map_err(|error| damaged(error.to_string()))?;
         if content.version > VERSION {
             return Err(damaged(format!("version {} was written by a newer release", content.version)));
         }
         let bytes = STANDARD.decode(&content.keys).map_err(|error| damaged(error.to_string()))?;
         if !content.sealed {
-            return Self::new(path, &bytes, Lock { key: None, version: content.lock });
+            return Self::new(path, &bytes, Autolock { key: None, version: content.lock });
         }
         let unlock = unlock.ok_or(NodeError::Locked)?;
         let sealing = DiskKey::new(unlock.bytes()).map_err(|error| damaged(error.to_string()))?;
-        let bytes = sealing.open(&place(content.lock), &bytes).map_err(|_| CaError::UnlockKey)?;
-        Self::new(path, &bytes, Lock { key: Some(unlock.clone()), version: content.lock })
+        let bytes = sealing.decrypt(&associated_data(content.lock), &bytes).map_err(|_| CaError::UnlockKey)?;
+        Self::new(path, &bytes, Autolock { key: Some(unlock.clone()), version: content.lock })
     }
 
-    fn new(path: PathBuf, bytes: &[u8], lock: Lock) -> Result<Self, NodeError> {
+    fn new(path: PathBuf, bytes: &[u8], lock: Autolock) -> Result<Self, NodeError> {
         let disk = DiskKey::new(bytes).map_err(|error| damaged(&path, &error))?;
         Ok(Self { path, disk: Arc::new(disk), lock: watch::Sender::new(lock) })
     }
@@ -108,7 +108,7 @@ impl Keys {
         self.disk.clone()
     }
 
-    fn lock(&self) -> Lock {
+    fn lock(&self) -> Autolock {
         self.lock.borrow().clone()
     }
 
@@ -123,17 +123,17 @@ impl Keys {
     }
 
     /// Waits until the file reflects this version of the autolock setting or a later one.
-    pub(super) async fn follow(&self, version: u64) {
+    pub(super) async fn wait_for_lock_version(&self, version: u64) {
         // The sender is held here.
         let _ = self.lock.subscribe().wait_for(|lock| lock.version >= version).await;
     }
 
     /// Encrypts the keys with another unlock key, or with none. If they were in plaintext before, the other files must
-    /// be re-encrypted: a fresh key is added, and [`DiskKey::has_older`] holds until [`Keys::forget_older`].
+    /// be re-encrypted: a fresh key is added, and [`DiskKey::has_older_keys`] holds until [`Keys::drop_older_keys`].
     ///
     /// # Errors
     /// If the file cannot be written. All is as before then.
-    pub(super) fn change(&self, lock: Lock) -> Result<(), NodeError> {
+    pub(super) fn set_autolock(&self, lock: Autolock) -> Result<(), NodeError> {
         let mut bytes = self.disk.bytes();
         if lock.key.is_some() && !self.are_locked() {
             bytes = [DiskKey::generate().as_slice(), &bytes].concat();
@@ -144,41 +144,41 @@ impl Keys {
     /// Drops the older keys, once no file is encrypted with them.
     ///
     /// # Errors
-    /// As [`Keys::change`].
-    pub(super) fn forget_older(&self) -> Result<(), NodeError> {
-        self.save(&self.disk.newest(), self.lock())
+    /// As [`Keys::set_autolock`].
+    pub(super) fn drop_older_keys(&self) -> Result<(), NodeError> {
+        self.save(&self.disk.newest_key_bytes(), self.lock())
     }
 
     /// Resets the autolock version and leaves the encryption as it is: a swarm recreated from an older state counts
     /// versions from that state.
     ///
     /// # Errors
-    /// As [`Keys::change`].
-    pub(super) fn forget_version(&self) -> Result<(), NodeError> {
-        self.save(&self.disk.bytes(), Lock { version: 0, ..self.lock() })
+    /// As [`Keys::set_autolock`].
+    pub(super) fn reset_lock_version(&self) -> Result<(), NodeError> {
+        self.save(&self.disk.bytes(), Autolock { version: 0, ..self.lock() })
     }
 
     /// A fresh key in the clear, for a node that is no manager any more and has nothing that is sealed.
     ///
     /// # Errors
-    /// As [`Keys::change`].
+    /// As [`Keys::set_autolock`].
     pub(super) fn reset(&self) -> Result<(), NodeError> {
-        self.save(&DiskKey::generate(), Lock::default())
+        self.save(&DiskKey::generate(), Autolock::default())
     }
 
     /// Writes the file before using the keys: data encrypted with an unsaved key would be lost.
-    fn save(&self, bytes: &[u8], lock: Lock) -> Result<(), NodeError> {
+    fn save(&self, bytes: &[u8], lock: Autolock) -> Result<(), NodeError> {
         let written = match (&lock.key, lock.version) {
             (None, 0) if bytes.len() == PLAIN_BYTES => bytes.to_vec(),
             (key, version) => {
                 let kept = match key {
                     Some(key) => DiskKey::new(key.bytes())
-                        .and_then(|sealing| sealing.seal(&place(version), bytes.to_vec()))
+                        .and_then(|sealing| sealing.encrypt(&associated_data(version), bytes.to_vec()))
                         .map_err(|error| damaged(&self.path, &error))?,
                     None => bytes.to_vec(),
                 };
                 let sealed = key.is_some();
-                let content = Content { version: VERSION, lock: version, sealed, keys: STANDARD.encode(kept) };
+                let content = KeyFile { version: VERSION, lock: version, sealed, keys: STANDARD.encode(kept) };
                 serde_json::to_vec(&content).map_err(|error| damaged(&self.path, &error))?
             }
         };
@@ -191,7 +191,7 @@ impl Keys {
 
 /// The autolock version is authenticated, so write access to the file is not enough to pass off an old key as a newer
 /// one.
-fn place(version: u64) -> Vec<u8> {
+fn associated_data(version: u64) -> Vec<u8> {
     format!("keys {version}").into_bytes()
 }
 
@@ -212,32 +212,32 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("raft.key");
         let keys = Keys::create(path.clone()).unwrap();
-        let first = keys.disk().seal(b"p", b"in the clear".to_vec()).unwrap();
+        let first = keys.disk().encrypt(b"p", b"in the clear".to_vec()).unwrap();
         let (one, two) = (UnlockKey::generate(), UnlockKey::generate());
         assert!(opened(&path, Some(&one)).is_ok(), "a key that is not needed does no harm");
 
-        keys.change(Lock { key: Some(one.clone()), version: 1 }).unwrap();
+        keys.set_autolock(Autolock { key: Some(one.clone()), version: 1 }).unwrap();
         assert!(matches!(opened(&path, None), Err(NodeError::Locked)));
         assert!(matches!(opened(&path, Some(&two)), Err(NodeError::Ca(CaError::UnlockKey))));
         let after = opened(&path, Some(&one)).unwrap();
-        assert_eq!(after.disk().open(b"p", &first).unwrap(), b"in the clear");
-        assert!(after.disk().has_older() && after.are_locked());
+        assert_eq!(after.disk().decrypt(b"p", &first).unwrap(), b"in the clear");
+        assert!(after.disk().has_older_keys() && after.are_locked());
 
-        let second = keys.disk().seal(b"p", b"fresh".to_vec()).unwrap();
-        keys.forget_older().unwrap();
+        let second = keys.disk().encrypt(b"p", b"fresh".to_vec()).unwrap();
+        keys.drop_older_keys().unwrap();
         let after = opened(&path, Some(&one)).unwrap();
-        assert!(after.disk().open(b"p", &first).is_err(), "what was in the clear opens nothing");
-        assert_eq!(after.disk().open(b"p", &second).unwrap(), b"fresh");
+        assert!(after.disk().decrypt(b"p", &first).is_err(), "what was in the clear opens nothing");
+        assert_eq!(after.disk().decrypt(b"p", &second).unwrap(), b"fresh");
 
-        keys.change(Lock { key: Some(two.clone()), version: 2 }).unwrap();
+        keys.set_autolock(Autolock { key: Some(two.clone()), version: 2 }).unwrap();
         assert!(matches!(opened(&path, Some(&one)), Err(NodeError::Ca(CaError::UnlockKey))));
         let after = opened(&path, Some(&two)).unwrap();
-        assert_eq!((after.lock_version(), after.disk().has_older()), (2, false));
-        assert_eq!(after.disk().open(b"p", &second).unwrap(), b"fresh");
+        assert_eq!((after.lock_version(), after.disk().has_older_keys()), (2, false));
+        assert_eq!(after.disk().decrypt(b"p", &second).unwrap(), b"fresh");
 
-        keys.change(Lock { key: None, version: 3 }).unwrap();
+        keys.set_autolock(Autolock { key: None, version: 3 }).unwrap();
         let after = opened(&path, None).unwrap();
         assert_eq!((after.lock_version(), after.are_locked()), (3, false));
-        assert_eq!(after.disk().open(b"p", &second).unwrap(), b"fresh");
+        assert_eq!(after.disk().decrypt(b"p", &second).unwrap(), b"fresh");
     }
 }

@@ -10,7 +10,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use super::NodeError;
 
 /// An agent that was killed has its lock for as long as the kernel takes its memory back.
-const LAST_MOMENTS: Duration = Duration::from_secs(2);
+const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `RUN_ROOT/swarm/control.sock`: where the agent listens.
 pub fn socket_path(run_root: &Path) -> PathBuf {
@@ -40,7 +40,7 @@ impl Layout {
     }
 
     /// The state while it is being made.
-    pub(super) fn preparing(&self) -> PathBuf {
+    pub(super) fn staging_dir(&self) -> PathBuf {
         self.root.join("swarm.new")
     }
 
@@ -57,12 +57,12 @@ impl Layout {
     /// # Errors
     /// If another agent has it, or the file cannot be locked.
     pub(super) fn lock(&self) -> Result<FileLock, NodeError> {
-        make_dir(&self.root)?;
-        make_dir(&self.run_root.join("swarm"))?;
+        create_private_dir(&self.root)?;
+        create_private_dir(&self.run_root.join("swarm"))?;
         let path = self.root.join("swarm.lock");
         let pid_path = self.run_root.join("swarm/agent.pid");
         let lock = match FileLock::attempt(&path)? {
-            None => FileLock::existing_within(&path, LAST_MOMENTS)?,
+            None => FileLock::existing_within(&path, LOCK_RELEASE_TIMEOUT)?,
             lock => lock,
         };
         let Some(lock) = lock else {
@@ -78,8 +78,8 @@ impl Layout {
     /// # Errors
     /// If something cannot be removed.
     pub(super) fn recover(&self) -> Result<(), NodeError> {
-        remove_dir(&self.preparing())?;
-        remove_dir(&self.leaving())?;
+        remove_dir(&self.staging_dir())?;
+        remove_dir(&self.removal_dir())?;
         if !self.is_joined() {
             remove_dir(&self.swarm())?;
         }
@@ -91,9 +91,9 @@ impl Layout {
     /// # Errors
     /// If the directory cannot be renamed or synced.
     pub(super) fn commit(&self) -> Result<(), NodeError> {
-        let (from, to) = (self.preparing(), self.swarm());
+        let (from, to) = (self.staging_dir(), self.swarm());
         files::sync_directory(&from)?;
-        std::fs::rename(&from, &to).map_err(context("make", &to))?;
+        std::fs::rename(&from, &to).map_err(file_error("make", &to))?;
         Ok(files::sync_directory(&self.root)?)
     }
 
@@ -101,24 +101,27 @@ impl Layout {
     ///
     /// # Errors
     /// If the directory cannot be renamed, synced or removed.
-    pub(super) fn forget(&self) -> Result<(), NodeError> {
-        let (from, to) = (self.swarm(), self.leaving());
+    pub(super) fn remove_swarm_state(&self) -> Result<(), NodeError> {
+        let (from, to) = (self.swarm(), self.removal_dir());
         remove_dir(&to)?;
         match std::fs::rename(&from, &to) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-            result => result.map_err(context("remove", &from))?,
+            result => result.map_err(file_error("remove", &from))?,
         }
         files::sync_directory(&self.root)?;
         remove_dir(&to)
     }
 
-    fn leaving(&self) -> PathBuf {
+    fn removal_dir(&self) -> PathBuf {
         self.root.join("swarm.old")
     }
 }
 
 /// Attaches what was tried, and where, to an error of the system.
-pub(super) fn context<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(std::io::Error) -> NodeError + use<'a> {
+pub(super) fn file_error<'a>(
+    action: &'static str,
+    path: &'a Path,
+) -> impl FnOnce(std::io::Error) -> NodeError + use<'a> {
     move |source| NodeError::File { action, path: path.to_owned(), source }
 }
 
@@ -126,8 +129,8 @@ pub(super) fn context<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(s
 ///
 /// # Errors
 /// If it cannot be made.
-pub(super) fn make_dir(path: &Path) -> Result<(), NodeError> {
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(context("create", path))
+pub(super) fn create_private_dir(path: &Path) -> Result<(), NodeError> {
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(file_error("create", path))
 }
 
 /// Replaces a file that only its owner may read, such that a crash leaves the old or the new one.
@@ -149,7 +152,7 @@ pub(super) fn write_private(path: &Path, content: &[u8]) -> Result<(), NodeError
 /// If something in it cannot be removed.
 pub(super) fn remove_dir(path: &Path) -> Result<(), NodeError> {
     match std::fs::remove_dir_all(path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(context("remove", path)(error)),
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(file_error("remove", path)(error)),
         _ => Ok(()),
     }
 }

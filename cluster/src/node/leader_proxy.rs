@@ -22,19 +22,19 @@ use tower::{Service, ServiceExt};
 use tracing::Instrument;
 use tracing::field::Empty;
 
-use super::admission::{CALLER, Call};
-use super::manager::Parts;
+use super::admission::{CALLER, IncomingCall};
+use super::manager::ManagerDeps;
 use crate::api;
 use crate::client;
 use crate::control::REQUEST_METADATA;
-use crate::env::{Chance, Clock, Surroundings};
+use crate::env::{AgentEnv, Chance, Clock};
 use crate::error::{Error, KIND_METADATA, NO_LEADER, UNTOUCHED_METADATA};
 use crate::raft::{Leadership, RaftNode};
 use crate::store::Store;
 use crate::timing::Timing;
 use crate::traces::TRACED;
-use crate::transport::access::Place;
-use crate::transport::{Complaints, Lane, Peer, Peers, Places, is_answered};
+use crate::transport::access::HandledBy;
+use crate::transport::{ConnectionKind, EvictingLimiter, LogThrottle, Peer, Peers, manager_responds};
 
 /// What gRPC puts before a message.
 const PREFIX_BYTES: usize = 5;
@@ -45,15 +45,15 @@ const ANONYMOUS_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of concurrent requests without a certificate.
 const ANONYMOUS_MAX: usize = 256;
 /// Header with the Raft term in which a request was forwarded.
-const TERM: &str = "skep-term";
+const TERM_METADATA: &str = "skep-term";
 /// Bytes to and from a container.
 const OPEN_TUNNEL: &str = "/skep.v1.Control/OpenTunnel";
-const OLD_LEADER: &str = "The swarm's leader runs an earlier release of skep, which does not support this request. \
+const OLD_LEADER_MESSAGE: &str = "The swarm's leader runs an earlier release of skep, which does not support this request. \
                          Try again when every manager is upgraded.";
 
 /// The service that receives every request to a manager. Clones share their state.
 #[derive(Clone)]
-pub(super) struct Gate {
+pub(super) struct LeaderProxy {
     inner: Arc<Inner>,
 }
 
@@ -68,8 +68,8 @@ struct Inner {
     /// Answered while this manager leads; `None` while it does not, or not yet.
     leading: watch::Receiver<Option<Routes>>,
     leadership: watch::Receiver<Leadership>,
-    anonymous: Places,
-    complaints: Complaints,
+    anonymous: EvictingLimiter,
+    complaints: LogThrottle,
 }
 
 enum Leader {
@@ -78,24 +78,24 @@ enum Leader {
     There(String, u64),
 }
 
-impl Gate {
+impl LeaderProxy {
     pub(super) fn new(
         raft: Arc<RaftNode>,
-        parts: &Parts,
+        parts: &ManagerDeps,
         here: Routes,
         leading: watch::Receiver<Option<Routes>>,
     ) -> Self {
         let leadership = raft.leadership();
-        let anonymous = Places::new(ANONYMOUS_MAX);
-        let (peers, timing, Surroundings { clock, chance, .. }) =
+        let anonymous = EvictingLimiter::new(ANONYMOUS_MAX);
+        let (peers, timing, AgentEnv { clock, chance, .. }) =
             (parts.peers.clone(), parts.timing, parts.surroundings.clone());
-        let complaints = Complaints::new(clock.clone());
+        let complaints = LogThrottle::new(clock.clone());
         let inner = Inner { raft, peers, timing, clock, chance, here, leading, leadership, anonymous, complaints };
         Self { inner: Arc::new(inner) }
     }
 }
 
-impl Service<Request<Body>> for Gate {
+impl Service<Request<Body>> for LeaderProxy {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
@@ -107,13 +107,15 @@ impl Service<Request<Body>> for Gate {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let inner = self.inner.clone();
         let span = request_span(&request);
-        let answer = async move { Ok(noted(inner.handle(request).await.unwrap_or_else(|status| status.into_http()))) };
+        let answer = async move {
+            Ok(record_error_in_span(inner.handle(request).await.unwrap_or_else(|status| status.into_http())))
+        };
         Box::pin(answer.instrument(span))
     }
 }
 
 /// Records the message of an error response in the current span.
-pub(super) fn noted(response: Response<Body>) -> Response<Body> {
+pub(super) fn record_error_in_span(response: Response<Body>) -> Response<Body> {
     let status = Status::from_header_map(response.headers());
     if let Some(refusal) = status.filter(|status| status.code() != Code::Ok) {
         tracing::Span::current().record("error", refusal.message());
@@ -133,75 +135,80 @@ pub(super) fn request_span(request: &Request<Body>) -> tracing::Span {
 
 impl Inner {
     async fn handle(&self, mut request: Request<Body>) -> Result<Response<Body>, Status> {
-        let call = Call::read(&mut request)?;
+        let call = IncomingCall::from_request(&mut request)?;
         if let Some(caller) = &call.caller {
             tracing::Span::current().record("node.id", caller.node_id.as_str());
         }
-        call.admit(&self.raft).inspect_err(|status| call.refused(status, &self.complaints))?;
+        call.admit(&self.raft).inspect_err(|status| call.log_rejection(status, &self.complaints))?;
         if let Some(caller) = &call.caller {
             request.extensions_mut().insert(caller.clone());
-            return self.route(request, &call).await.inspect(|answer| self.complain(answer, &call));
+            return self.route(request, &call).await.inspect(|answer| self.log_malformed_request(answer, &call));
         }
         let answer = async {
             let (parts, body) = request.into_parts();
-            let body = self.collect(body, ANONYMOUS_BYTES_MAX).await?;
+            let body = self.read_body(body, ANONYMOUS_BYTES_MAX).await?;
             let request = Request::from_parts(parts, Body::new(Full::new(body)));
-            self.route(request, &call).await.inspect(|answer| self.complain(answer, &call))
+            self.route(request, &call).await.inspect(|answer| self.log_malformed_request(answer, &call))
         };
         // The forwarding manager has already counted it against its limit.
-        let Some(addr) = call.stranger() else { return answer.await };
-        let place = self.anonymous.take(addr);
+        let Some(addr) = call.anonymous_source() else { return answer.await };
+        let place = self.anonymous.acquire(addr);
         // Cancel safe: a client without a certificate retries.
         tokio::select! {
             answer = answer => answer,
-            () = place.lost() => Err(too_many()),
+            () = place.evicted() => Err(too_many_anonymous_requests()),
         }
     }
 
     /// Logs the sender of an undecodable message, which no node of the swarm would send.
-    fn complain(&self, answer: &Response<Body>, call: &Call) {
+    fn log_malformed_request(&self, answer: &Response<Body>, call: &IncomingCall) {
         let status = Status::from_header_map(answer.headers()).filter(|status| status.code() == Code::Internal);
         if let Some(status) = status.filter(|_| !answer.headers().contains_key(KIND_METADATA)) {
             // What exactly is wrong with it may be another thing each time.
             let reason = status.message().split(':').next().unwrap_or_default();
-            call.refused(&Status::internal(reason), &self.complaints);
+            call.log_rejection(&Status::internal(reason), &self.complaints);
         }
     }
 
     /// Handles an authorized request locally or forwards it to the leader.
-    async fn route(&self, mut request: Request<Body>, call: &Call) -> Result<Response<Body>, Status> {
-        if call.place == Place::Here {
+    async fn route(&self, mut request: Request<Body>, call: &IncomingCall) -> Result<Response<Body>, Status> {
+        if call.place == HandledBy::Here {
             return run(self.here.clone(), request).await;
         }
         if !is_streamed(&call.path) {
-            return self.deliver(request, call).await;
+            return self.route_unary(request, call).await;
         }
-        let deadline = self.clock.instant() + self.timing.leader_wait();
-        match self.leader(call.passed_on, deadline).await? {
-            Leader::Here(routes) => self.answer(routes, request, call).await,
+        let deadline = self.clock.instant() + self.timing.leader_wait_timeout();
+        match self.wait_for_leader(call.passed_on, deadline).await? {
+            Leader::Here(routes) => self.handle_as_leader(routes, request, call).await,
             Leader::There(addr, _) => {
-                request.headers_mut().insert(CALLER, call.header()?);
-                let answer = self.pass_on(request, &addr, deadline).await;
+                request.headers_mut().insert(CALLER, call.caller_header()?);
+                let answer = self.forward_to_leader(request, &addr, deadline).await;
                 answer.map_err(|error| match call.path == OPEN_TUNNEL {
-                    true => error.into_status(self.why_no_leader(Some(addr.as_str()))),
-                    false => error.into_status(self.why_no_session(&addr)),
+                    true => error.into_status(self.no_leader_error(Some(addr.as_str()))),
+                    false => error.into_status(self.no_session_error(&addr)),
                 })
             }
         }
     }
 
     /// Answers as the leader, if the caller is still what the certificate says.
-    async fn answer(&self, routes: Routes, request: Request<Body>, call: &Call) -> Result<Response<Body>, Status> {
-        call.admit_now(&self.raft.view()).inspect_err(|status| call.refused(status, &self.complaints))?;
+    async fn handle_as_leader(
+        &self,
+        routes: Routes,
+        request: Request<Body>,
+        call: &IncomingCall,
+    ) -> Result<Response<Body>, Status> {
+        call.admit_on_leader(&self.raft.view()).inspect_err(|status| call.log_rejection(status, &self.complaints))?;
         run(routes, request).await
     }
 
     /// Routes a unary request. It may be retried until a leader has accepted it, so that clients do not notice an
     /// election.
-    async fn deliver(&self, request: Request<Body>, call: &Call) -> Result<Response<Body>, Status> {
+    async fn route_unary(&self, request: Request<Body>, call: &IncomingCall) -> Result<Response<Body>, Status> {
         let (mut parts, body) = request.into_parts();
-        let message = self.collect(body, REQUEST_BYTES_MAX).await?;
-        let deadline = self.clock.instant() + self.timing.leader_wait();
+        let message = self.read_body(body, REQUEST_BYTES_MAX).await?;
+        let deadline = self.clock.instant() + self.timing.leader_wait_timeout();
         if !call.passed_on {
             let name = HeaderValue::try_from(self.chance.id()).map_err(|error| Status::internal(error.to_string()))?;
             parts.headers.insert(REQUEST_METADATA, name);
@@ -209,25 +216,31 @@ impl Inner {
         // Once a leader may have carried it out, no later refusal says that nothing was changed.
         let mut touched = false;
         loop {
-            let found = self.leader(call.passed_on, deadline).await.map_err(|status| told(status, touched))?;
+            let found = self
+                .wait_for_leader(call.passed_on, deadline)
+                .await
+                .map_err(|status| clear_untouched_if(status, touched))?;
             let body = Body::new(Full::new(message.clone()));
             let mut tried = None;
             let answer = match found {
                 // It may since have been retried under another leader, and answered there.
-                Leader::Here(_) if self.is_of_another_term(&parts.headers) => {
+                Leader::Here(_) if self.is_from_other_term(&parts.headers) => {
                     return Err(no_leader().untouched().into());
                 }
-                Leader::Here(_) if asks_for_more(&call.path, &message) => {
-                    return Err(Error::conflict(OLD_LEADER).into());
+                Leader::Here(_) if uses_unknown_fields(&call.path, &message) => {
+                    return Err(Error::conflict(OLD_LEADER_MESSAGE).into());
                 }
-                Leader::Here(routes) => Ok(self.answer(routes, Request::from_parts(parts.clone(), body), call).await?),
+                Leader::Here(routes) => {
+                    Ok(self.handle_as_leader(routes, Request::from_parts(parts.clone(), body), call).await?)
+                }
                 Leader::There(addr, term) => {
-                    parts.headers.insert(TERM, term.into());
-                    parts.headers.insert(CALLER, call.header()?);
-                    let answer = self.pass_on(Request::from_parts(parts.clone(), body), &addr, deadline).await;
+                    parts.headers.insert(TERM_METADATA, term.into());
+                    parts.headers.insert(CALLER, call.caller_header()?);
+                    let answer =
+                        self.forward_to_leader(Request::from_parts(parts.clone(), body), &addr, deadline).await;
                     tried = Some(addr);
                     parts.headers.remove(CALLER);
-                    parts.headers.remove(TERM);
+                    parts.headers.remove(TERM_METADATA);
                     answer
                 }
             };
@@ -237,52 +250,60 @@ impl Inner {
                 Ok(response) if again && response.headers().contains_key(UNTOUCHED_METADATA) => {}
                 // Treated as a lost response: the next leader finds the outcome by the request ID.
                 Ok(response)
-                    if again && is_undecided(response.headers()) && Undelivered::Unknown.may_be_sent_again(call) =>
+                    if again && is_no_quorum(response.headers()) && ForwardFailure::Unknown.is_safe_to_retry(call) =>
                 {
                     touched = true;
                 }
                 Ok(mut response) => {
                     touched |= !response.headers().contains_key(UNTOUCHED_METADATA);
-                    if is_undecided(response.headers())
-                        && let Some(words) = self.raft.hindrance()
+                    if is_no_quorum(response.headers())
+                        && let Some(words) = self.raft.unavailable_reason()
                     {
-                        return Err(told(Error::new(ErrorKind::NoQuorum, words).untouched().into(), touched));
+                        return Err(clear_untouched_if(
+                            Error::new(ErrorKind::NoQuorum, words).untouched().into(),
+                            touched,
+                        ));
                     }
                     // The last known leader cannot tell why this manager still sends it requests.
                     if response.headers().contains_key(UNTOUCHED_METADATA)
-                        && let Some(words) = self.raft.closed_port(None)
+                        && let Some(words) = self.raft.blocked_port_message(None)
                     {
-                        return Err(told(Error::new(ErrorKind::NoQuorum, words).untouched().into(), touched));
+                        return Err(clear_untouched_if(
+                            Error::new(ErrorKind::NoQuorum, words).untouched().into(),
+                            touched,
+                        ));
                     }
                     if touched {
                         response.headers_mut().remove(UNTOUCHED_METADATA);
                     }
                     return Ok(response);
                 }
-                Err(undelivered) if again && undelivered.may_be_sent_again(call) => {
-                    touched |= matches!(undelivered, Undelivered::Unknown);
+                Err(undelivered) if again && undelivered.is_safe_to_retry(call) => {
+                    touched |= matches!(undelivered, ForwardFailure::Unknown);
                 }
-                Err(error) => return Err(told(error.into_status(self.why_no_leader(tried.as_deref())), touched)),
+                Err(error) => {
+                    return Err(clear_untouched_if(error.into_status(self.no_leader_error(tried.as_deref())), touched));
+                }
             }
             self.clock.sleep(self.timing.scale(100)).await;
         }
     }
 
     /// Whether the request was forwarded to the leader of a different term. Earlier releases do not send the term.
-    fn is_of_another_term(&self, headers: &HeaderMap) -> bool {
-        let term = headers.get(TERM).and_then(|term| term.to_str().ok()?.parse().ok());
+    fn is_from_other_term(&self, headers: &HeaderMap) -> bool {
+        let term = headers.get(TERM_METADATA).and_then(|term| term.to_str().ok()?.parse().ok());
         term.is_some_and(|term: u64| term != self.leadership.borrow().term)
     }
 
     /// Reads the whole request body, with a timeout because it is buffered in memory.
-    async fn collect(&self, body: Body, limit: usize) -> Result<Bytes, Status> {
-        let collected = self.clock.limit(self.timing.request(), Limited::new(body, limit).collect()).await;
+    async fn read_body(&self, body: Body, limit: usize) -> Result<Bytes, Status> {
+        let collected = self.clock.timeout(self.timing.request_timeout(), Limited::new(body, limit).collect()).await;
         let collected = collected.map_err(|_| Status::deadline_exceeded("the request did not arrive in time"))?;
         collected.map(Collected::to_bytes).map_err(|error| Status::resource_exhausted(error.to_string()))
     }
 
     /// Waits for a leader. A request that was passed on already is answered here or not at all.
-    async fn leader(&self, only_here: bool, deadline: Instant) -> Result<Leader, Status> {
+    async fn wait_for_leader(&self, only_here: bool, deadline: Instant) -> Result<Leader, Status> {
         let (mut leading, mut leadership) = (self.leading.clone(), self.leadership.clone());
         let wait = async {
             loop {
@@ -294,7 +315,7 @@ impl Inner {
                     // The forwarding manager will learn of the new leader too, and retry there.
                     Some(_) if only_here => return None,
                     Some(leader) => return Some(Leader::There(leader.addr, now.term)),
-                    None if self.raft.hindrance().is_some() => return None,
+                    None if self.raft.unavailable_reason().is_some() => return None,
                     None => {}
                 }
                 // Cancel safe: both arms only wait.
@@ -306,73 +327,76 @@ impl Inner {
             }
         };
         let left = deadline.saturating_duration_since(self.clock.instant());
-        let found = self.clock.limit(left, wait).await;
-        found.ok().flatten().ok_or_else(|| self.why_no_leader(None).untouched().into())
+        let found = self.clock.timeout(left, wait).await;
+        found.ok().flatten().ok_or_else(|| self.no_leader_error(None).untouched().into())
     }
 
     /// The error for a missing leader. It avoids advising swarm recovery when the cause is only a closed port or one
     /// bad disk.
-    fn why_no_leader(&self, tried: Option<&str>) -> Error {
-        let words = self.raft.hindrance().or_else(|| self.raft.closed_port(tried));
+    fn no_leader_error(&self, tried: Option<&str>) -> Error {
+        let words = self.raft.unavailable_reason().or_else(|| self.raft.blocked_port_message(tried));
         words.map_or_else(no_leader, |words| Error::new(ErrorKind::NoQuorum, words))
     }
 
     /// The same for nodes. They reconnect as soon as a leader dies, while it still counts as reachable.
-    fn why_no_session(&self, tried: &str) -> Error {
-        let words = self.raft.closed_or_gone(tried);
-        words.map_or_else(|| self.why_no_leader(None), |words| Error::new(ErrorKind::NoQuorum, words))
+    fn no_session_error(&self, tried: &str) -> Error {
+        let words = self.raft.leader_unreachable_message(tried);
+        words.map_or_else(|| self.no_leader_error(None), |words| Error::new(ErrorKind::NoQuorum, words))
     }
 
     /// Returns at `deadline` or later, once `channel` stops responding: a responsive leader may take its time. Without
     /// this, requests waiting for an unreachable leader would each make their own connection attempt, one after
     /// another.
-    async fn stays_silent(&self, channel: Channel, deadline: Instant) {
-        let limit = self.timing.sign_of_life();
+    async fn wait_until_unresponsive(&self, channel: Channel, deadline: Instant) {
+        let limit = self.timing.keepalive_timeout();
         self.clock.sleep(deadline.saturating_duration_since(self.clock.instant() + limit)).await;
         // A failure is the request's, too, which knows better whether it was sent.
-        while self.clock.limit(limit, is_answered(channel.clone())).await.is_ok() {
-            self.clock.sleep(self.timing.quiet()).await;
+        while self.clock.timeout(limit, manager_responds(channel.clone())).await.is_ok() {
+            self.clock.sleep(self.timing.keepalive_interval()).await;
         }
     }
 
-    async fn pass_on(
+    async fn forward_to_leader(
         &self,
         request: Request<Body>,
         addr: &str,
         deadline: Instant,
-    ) -> Result<Response<Body>, Undelivered> {
-        let channel = self.peers.lane(addr, lane(request.uri().path())).map_err(|_| Undelivered::Never)?;
+    ) -> Result<Response<Body>, ForwardFailure> {
+        let channel =
+            self.peers.channel_for(addr, lane_for_method(request.uri().path())).map_err(|_| ForwardFailure::Never)?;
         let mut leadership = self.leadership.clone();
         let replaced = async {
             let is_another = |now: &Leadership| now.leading || now.leader.as_ref().is_some_and(|l| l.addr != addr);
             // Without a sender there is no raft any more either.
             let _ = leadership.wait_for(is_another).await;
             // If it lives, it says what became of the request.
-            self.clock.sleep(self.timing.follower()).await;
+            self.clock.sleep(self.timing.follower_timeout()).await;
         };
-        let silent = self.stays_silent(channel.clone(), deadline);
+        let silent = self.wait_until_unresponsive(channel.clone(), deadline);
         // Not cancel safe, nor meant to be: when another manager leads, the old one's answer may never come.
         let result = tokio::select! {
             result = channel.oneshot(request) => result,
-            () = silent => return Err(Undelivered::Unknown),
+            () = silent => return Err(ForwardFailure::Unknown),
             () = replaced => {
                 self.peers.forget(addr);
-                return Err(Undelivered::Unknown);
+                return Err(ForwardFailure::Unknown);
             }
         };
         match result {
-            Ok(response) if is_unknown(response.headers()) => Ok(Status::unimplemented(OLD_LEADER).into_http()),
+            Ok(response) if is_unknown_method(response.headers()) => {
+                Ok(Status::unimplemented(OLD_LEADER_MESSAGE).into_http())
+            }
             Ok(response) => Ok(response.map(Body::new)),
             Err(error) => {
                 tracing::debug!(addr, error = %crate::error::chain(&error), "the leader cannot be reached");
-                Err(if is_unconnected(&error) { Undelivered::Never } else { Undelivered::Unknown })
+                Err(if is_unconnected(&error) { ForwardFailure::Never } else { ForwardFailure::Unknown })
             }
         }
     }
 }
 
 /// Removes the "nothing was changed" marker from an error if an earlier attempt may have been executed.
-fn told(mut status: Status, touched: bool) -> Status {
+fn clear_untouched_if(mut status: Status, touched: bool) -> Status {
     if touched {
         status.metadata_mut().remove(UNTOUCHED_METADATA);
     }
@@ -380,16 +404,16 @@ fn told(mut status: Status, touched: bool) -> Status {
 }
 
 /// A request that was passed on without getting an answer.
-enum Undelivered {
+enum ForwardFailure {
     /// It did not reach anybody.
     Never,
     /// It may have been carried out.
     Unknown,
 }
 
-impl Undelivered {
+impl ForwardFailure {
     /// Control API calls are idempotent: their outcomes are stored by request ID.
-    fn may_be_sent_again(&self, call: &Call) -> bool {
+    fn is_safe_to_retry(&self, call: &IncomingCall) -> bool {
         matches!(self, Self::Never) || call.path.starts_with("/skep.v1.Control/")
     }
 
@@ -408,43 +432,43 @@ fn is_streamed(path: &str) -> bool {
 
 /// Whether a mutating request has fields from a later release, which would be dropped silently. Read-only requests and
 /// requests that nodes make themselves are not checked.
-fn asks_for_more(path: &str, framed: &Bytes) -> bool {
+fn uses_unknown_fields(path: &str, framed: &Bytes) -> bool {
     match path.strip_prefix("/skep.v1.Control/").unwrap_or_default() {
-        "CreateBlob" => has_unknown::<api::CreateBlobRequest>(framed),
-        "CreateJoinToken" => has_unknown::<api::CreateJoinTokenRequest>(framed),
-        "CreateNetwork" => has_unknown::<api::CreateNetworkRequest>(framed),
-        "CreateService" => has_unknown::<api::CreateServiceRequest>(framed),
-        "RebalanceService" => has_unknown::<api::RebalanceServiceRequest>(framed),
-        "RemoveBlob" => has_unknown::<api::RemoveBlobRequest>(framed),
-        "RemoveJoinToken" => has_unknown::<api::RemoveJoinTokenRequest>(framed),
-        "RemoveNetwork" => has_unknown::<api::RemoveNetworkRequest>(framed),
-        "RemoveNode" => has_unknown::<api::RemoveNodeRequest>(framed),
-        "RemoveService" => has_unknown::<api::RemoveServiceRequest>(framed),
-        "RollBackBlob" => has_unknown::<api::RollBackBlobRequest>(framed),
-        "TryChanges" => has_unknown::<api::TryChangesRequest>(framed),
-        "UpdateBlob" => has_unknown::<api::UpdateBlobRequest>(framed),
-        "UpdateCluster" => has_unknown::<api::UpdateClusterRequest>(framed),
-        "UpdateNode" => has_unknown::<api::UpdateNodeRequest>(framed),
-        "UpdateService" => has_unknown::<api::UpdateServiceRequest>(framed),
+        "CreateBlob" => has_unknown_fields::<api::CreateBlobRequest>(framed),
+        "CreateJoinToken" => has_unknown_fields::<api::CreateJoinTokenRequest>(framed),
+        "CreateNetwork" => has_unknown_fields::<api::CreateNetworkRequest>(framed),
+        "CreateService" => has_unknown_fields::<api::CreateServiceRequest>(framed),
+        "RebalanceService" => has_unknown_fields::<api::RebalanceServiceRequest>(framed),
+        "RemoveBlob" => has_unknown_fields::<api::RemoveBlobRequest>(framed),
+        "RemoveJoinToken" => has_unknown_fields::<api::RemoveJoinTokenRequest>(framed),
+        "RemoveNetwork" => has_unknown_fields::<api::RemoveNetworkRequest>(framed),
+        "RemoveNode" => has_unknown_fields::<api::RemoveNodeRequest>(framed),
+        "RemoveService" => has_unknown_fields::<api::RemoveServiceRequest>(framed),
+        "RollBackBlob" => has_unknown_fields::<api::RollBackBlobRequest>(framed),
+        "TryChanges" => has_unknown_fields::<api::TryChangesRequest>(framed),
+        "UpdateBlob" => has_unknown_fields::<api::UpdateBlobRequest>(framed),
+        "UpdateCluster" => has_unknown_fields::<api::UpdateClusterRequest>(framed),
+        "UpdateNode" => has_unknown_fields::<api::UpdateNodeRequest>(framed),
+        "UpdateService" => has_unknown_fields::<api::UpdateServiceRequest>(framed),
         _ => false,
     }
 }
 
 /// Whether a message shrinks when decoded and re-encoded. An undecodable message is rejected by the handler itself.
-fn has_unknown<M: Message + Default>(framed: &Bytes) -> bool {
+fn has_unknown_fields<M: Message + Default>(framed: &Bytes) -> bool {
     let message = framed.slice(PREFIX_BYTES.min(framed.len())..);
     let length = message.len();
     M::decode(message).is_ok_and(|known| known.encoded_len() < length)
 }
 
 /// By which connection a call is passed on.
-pub(super) fn lane(path: &str) -> Lane {
+pub(super) fn lane_for_method(path: &str) -> ConnectionKind {
     let read_by_somebody = ["/skep.v1.Control/ServiceLogs", "/skep.v1.Control/WatchEvents"].contains(&path);
     if read_by_somebody || matches!(path, OPEN_TUNNEL | "/skep.v1.LogBroker/ServeTunnel") {
-        return Lane::Alone;
+        return ConnectionKind::Alone;
     }
     let is_output = path.starts_with("/skep.v1.LogBroker/") || path.starts_with("/skep.v1.Control/Watch");
-    if is_output { Lane::Output } else { Lane::Calls }
+    if is_output { ConnectionKind::Output } else { ConnectionKind::Calls }
 }
 
 /// Whether nothing of a request can have been sent: there is no connection, or it was closed before.
@@ -455,13 +479,13 @@ fn is_unconnected(error: &tonic::transport::Error) -> bool {
 }
 
 /// Whether the responding manager does not know the method. A known but unsupported operation carries an error kind.
-fn is_unknown(answer: &HeaderMap) -> bool {
+fn is_unknown_method(answer: &HeaderMap) -> bool {
     let is_unimplemented = |status: Status| status.code() == Code::Unimplemented;
     !answer.contains_key(KIND_METADATA) && Status::from_header_map(answer).is_some_and(is_unimplemented)
 }
 
 /// Whether a manager answers that it has found no majority for a request.
-pub(super) fn is_undecided(answer: &HeaderMap) -> bool {
+pub(super) fn is_no_quorum(answer: &HeaderMap) -> bool {
     answer.get(KIND_METADATA).is_some_and(|kind| kind.as_bytes() == ErrorKind::NoQuorum.name().as_bytes())
 }
 
@@ -476,7 +500,7 @@ fn no_leader() -> Error {
     Error::new(ErrorKind::NoQuorum, NO_LEADER)
 }
 
-fn too_many() -> Status {
+fn too_many_anonymous_requests() -> Status {
     Status::resource_exhausted(
         "too many concurrent requests from nodes without a certificate; try again in a few \
                          seconds",
@@ -500,7 +524,7 @@ mod tests {
             let looks =
                 ["Get", "List", "Watch", "ServiceLogs", "SaveSnapshot"].iter().any(|verb| call.starts_with(verb));
             let does_without = looks || call.ends_with("Attachment") || is_streamed(&path);
-            assert_eq!(asks_for_more(&path, &later), !does_without, "{call}");
+            assert_eq!(uses_unknown_fields(&path, &later), !does_without, "{call}");
         }
     }
 }

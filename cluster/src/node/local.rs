@@ -24,10 +24,10 @@ use tower::{Service, ServiceExt};
 use tracing::Instrument;
 
 use super::NodeError;
-use super::active::Active;
+use super::active::ActiveNode;
 use super::health::Vitals;
-use super::layout::{context, make_dir};
-use super::leader_proxy::{is_undecided, lane, noted, request_span};
+use super::layout::{create_private_dir, file_error};
+use super::leader_proxy::{is_no_quorum, lane_for_method, record_error_in_span, request_span};
 use crate::api::local_server::{Local, LocalServer};
 use crate::api::{
     InfoRequest, InfoResponse, InitRequest, InitResponse, JoinRequest, JoinResponse, LeaveRequest, LeaveResponse,
@@ -37,8 +37,8 @@ use crate::client::TARGET_NODE;
 use crate::env::Clock;
 use crate::error::{Error, kind_of};
 use crate::model::NodeRole;
-use crate::transport::access::has_stand_in;
-use crate::transport::{Caller, Lane, Peer};
+use crate::transport::access::allows_failover;
+use crate::transport::{Caller, ConnectionKind, Peer};
 
 const NO_SWARM: &str = "This node is not a swarm manager. Use \"skep swarm init\" or \"skep swarm join\" to connect this \
                         node to swarm and try again.";
@@ -46,19 +46,19 @@ const NO_MANAGER: &str = "This node is not a swarm manager. Worker nodes can't b
                           Please run this command on a manager node or promote the current node to a manager.";
 
 /// How long in-flight responses get to finish when the agent exits.
-const LAST_ANSWERS: Duration = Duration::from_millis(300);
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(300);
 
-type Waiting<T> = oneshot::Sender<Result<T, Status>>;
+type ReplySender<T> = oneshot::Sender<Result<T, Status>>;
 
 /// Sends the response to a command. The client may have disconnected meanwhile.
 #[derive(Clone)]
-pub(super) struct Answer<T> {
-    waiting: Arc<Mutex<Option<Waiting<T>>>>,
+pub(super) struct Responder<T> {
+    waiting: Arc<Mutex<Option<ReplySender<T>>>>,
     /// Of the request.
     span: tracing::Span,
 }
 
-impl<T> Answer<T> {
+impl<T> Responder<T> {
     fn new() -> (Self, oneshot::Receiver<Result<T, Status>>) {
         let (sender, receiver) = oneshot::channel();
         let waiting = Arc::new(Mutex::new(Some(sender)));
@@ -68,26 +68,26 @@ impl<T> Answer<T> {
     pub(super) fn send(&self, result: Result<T, NodeError>) {
         let sender = self.waiting.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(sender) = sender {
-            let _ = sender.send(result.map_err(|error| status(&error)));
+            let _ = sender.send(result.map_err(|error| to_grpc_status(&error)));
         }
     }
 
     pub(super) fn fail(&self, error: &NodeError) {
         let sender = self.waiting.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(sender) = sender {
-            let _ = sender.send(Err(status(error)));
+            let _ = sender.send(Err(to_grpc_status(error)));
         }
     }
 }
 
 /// The pending init or join request of a node that is starting.
 #[derive(Clone)]
-pub(super) enum Started {
-    Init(Answer<InitResponse>),
-    Join(Answer<JoinResponse>),
+pub(super) enum StartResponder {
+    Init(Responder<InitResponse>),
+    Join(Responder<JoinResponse>),
 }
 
-impl Started {
+impl StartResponder {
     pub(super) fn fail(&self, error: &NodeError) {
         match self {
             Self::Init(answer) => answer.fail(error),
@@ -96,24 +96,24 @@ impl Started {
     }
 }
 
-impl From<Answer<InitResponse>> for Started {
-    fn from(answer: Answer<InitResponse>) -> Self {
+impl From<Responder<InitResponse>> for StartResponder {
+    fn from(answer: Responder<InitResponse>) -> Self {
         Self::Init(answer)
     }
 }
 
-impl From<Answer<JoinResponse>> for Started {
-    fn from(answer: Answer<JoinResponse>) -> Self {
+impl From<Responder<JoinResponse>> for StartResponder {
+    fn from(answer: Responder<JoinResponse>) -> Self {
         Self::Join(answer)
     }
 }
 
 /// A command for the node's main loop, which runs them one at a time.
 pub(super) enum Command {
-    Init { request: Box<InitRequest>, answer: Answer<InitResponse> },
-    Join { request: JoinRequest, answer: Answer<JoinResponse> },
-    Leave { force: bool, answer: Answer<LeaveResponse> },
-    Unlock { key: String, answer: Answer<UnlockResponse> },
+    Init { request: Box<InitRequest>, answer: Responder<InitResponse> },
+    Join { request: JoinRequest, answer: Responder<JoinResponse> },
+    Leave { force: bool, answer: Responder<LeaveResponse> },
+    Unlock { key: String, answer: Responder<UnlockResponse> },
 }
 
 impl Command {
@@ -130,7 +130,7 @@ impl Command {
 
 /// This node's swarm membership status.
 #[derive(Clone, Default)]
-pub(super) enum Standing {
+pub(super) enum SwarmStatus {
     /// It is in none.
     #[default]
     Outside,
@@ -139,7 +139,7 @@ pub(super) enum Standing {
     /// It is in one, and its files cannot be used: why.
     Damaged(String),
     /// It takes part.
-    Member(Arc<Active>),
+    Member(Arc<ActiveNode>),
 }
 
 /// The service `Local`, and the way to the manager's services. Clones share everything.
@@ -147,7 +147,7 @@ pub(super) enum Standing {
 pub(super) struct LocalService {
     commands: mpsc::Sender<Command>,
     /// `None` while a newly started agent restores the node's state.
-    standing: watch::Sender<Option<Standing>>,
+    standing: watch::Sender<Option<SwarmStatus>>,
 }
 
 impl LocalService {
@@ -156,18 +156,18 @@ impl LocalService {
     }
 
     /// Publishes a new membership status.
-    pub(super) fn set_standing(&self, standing: Standing) {
+    pub(super) fn set_swarm_status(&self, standing: SwarmStatus) {
         self.standing.send_replace(Some(standing));
     }
 
-    async fn standing(&self) -> Standing {
+    async fn swarm_status(&self) -> SwarmStatus {
         let mut standing = self.standing.subscribe();
         // The sender lives as long as this service.
         standing.wait_for(Option::is_some).await.ok().and_then(|known| known.clone()).unwrap_or_default()
     }
 
-    async fn ask<T>(&self, command: impl FnOnce(Answer<T>) -> Command) -> Result<Response<T>, Status> {
-        let (answer, receiver) = Answer::new();
+    async fn send_command<T>(&self, command: impl FnOnce(Responder<T>) -> Command) -> Result<Response<T>, Status> {
+        let (answer, receiver) = Responder::new();
         let stopping = || Status::unavailable("the agent is stopping");
         self.commands.send(command(answer)).await.map_err(|_| stopping())?;
         receiver.await.map_err(|_| stopping())?.map(Response::new)
@@ -175,64 +175,66 @@ impl LocalService {
 }
 
 /// Converts an error with its whole chain of causes, which is what the user reads.
-fn status(error: &NodeError) -> Status {
+fn to_grpc_status(error: &NodeError) -> Status {
     Error::new(error.kind(), crate::error::chain(error)).into()
 }
 
-fn refused(kind: ErrorKind, words: &str) -> Status {
+fn error_status(kind: ErrorKind, words: &str) -> Status {
     Error::new(kind, words).into()
 }
 
 #[tonic::async_trait]
 impl Local for LocalService {
     async fn info(&self, _request: Request<InfoRequest>) -> Result<Response<InfoResponse>, Status> {
-        Ok(Response::new(match self.standing().await {
-            Standing::Outside => InfoResponse::default(),
-            Standing::Damaged(error) => {
+        Ok(Response::new(match self.swarm_status().await {
+            SwarmStatus::Outside => InfoResponse::default(),
+            SwarmStatus::Damaged(error) => {
                 InfoResponse { state: LocalState::Error.into(), error, ..InfoResponse::default() }
             }
-            Standing::Locked => InfoResponse {
+            SwarmStatus::Locked => InfoResponse {
                 state: LocalState::Locked.into(),
                 error: NodeError::Locked.to_string(),
                 ..InfoResponse::default()
             },
-            Standing::Member(active) => active.info(),
+            SwarmStatus::Member(active) => active.info(),
         }))
     }
 
     async fn init(&self, request: Request<InitRequest>) -> Result<Response<InitResponse>, Status> {
-        self.ask(|answer| Command::Init { request: Box::new(request.into_inner()), answer }).await
+        self.send_command(|answer| Command::Init { request: Box::new(request.into_inner()), answer }).await
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
-        self.ask(|answer| Command::Join { request: request.into_inner(), answer }).await
+        self.send_command(|answer| Command::Join { request: request.into_inner(), answer }).await
     }
 
     async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<LeaveResponse>, Status> {
-        self.ask(|answer| Command::Leave { force: request.into_inner().force, answer }).await
+        self.send_command(|answer| Command::Leave { force: request.into_inner().force, answer }).await
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
-        self.ask(|answer| Command::Unlock { key: request.into_inner().unlock_key, answer }).await
+        self.send_command(|answer| Command::Unlock { key: request.into_inner().unlock_key, answer }).await
     }
 
     async fn quorum(&self, _request: Request<QuorumRequest>) -> Result<Response<QuorumResponse>, Status> {
-        match self.standing().await {
-            Standing::Outside => Err(refused(ErrorKind::NotInSwarm, NO_SWARM)),
-            Standing::Locked => Err(status(&NodeError::Locked)),
-            Standing::Damaged(reason) => Err(refused(ErrorKind::Internal, &reason)),
-            Standing::Member(active) => match active.quorum().await {
+        match self.swarm_status().await {
+            SwarmStatus::Outside => Err(error_status(ErrorKind::NotInSwarm, NO_SWARM)),
+            SwarmStatus::Locked => Err(to_grpc_status(&NodeError::Locked)),
+            SwarmStatus::Damaged(reason) => Err(error_status(ErrorKind::Internal, &reason)),
+            SwarmStatus::Member(active) => match active.quorum().await {
                 Some(managers) => Ok(Response::new(QuorumResponse { managers })),
-                None => Err(refused(ErrorKind::NotAManager, NO_MANAGER)),
+                None => Err(error_status(ErrorKind::NotAManager, NO_MANAGER)),
             },
         }
     }
 }
 
 /// A manager that is being demoted may hear of it from the leader before it knows itself.
-fn for_the_user(response: HttpResponse<Body>) -> Result<HttpResponse<Body>, Status> {
+fn rewrite_not_a_manager(response: HttpResponse<Body>) -> Result<HttpResponse<Body>, Status> {
     match Status::from_header_map(response.headers()) {
-        Some(status) if kind_of(&status) == ErrorKind::NotAManager => Err(refused(ErrorKind::NotAManager, NO_MANAGER)),
+        Some(status) if kind_of(&status) == ErrorKind::NotAManager => {
+            Err(error_status(ErrorKind::NotAManager, NO_MANAGER))
+        }
         _ => Ok(response),
     }
 }
@@ -248,16 +250,16 @@ pub(super) fn serve(
     stop: CancellationToken,
 ) -> Result<impl Future<Output = ()> + Send, NodeError> {
     if let Some(directory) = path.parent() {
-        make_dir(directory)?;
+        create_private_dir(directory)?;
     }
     match std::fs::remove_file(&path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(context("remove", &path)(error)),
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(file_error("remove", &path)(error)),
         _ => {}
     }
     // The gap between the two calls is harmless: only the owner can enter the directory.
-    let listener = UnixListener::bind(&path).map_err(context("listen on", &path))?;
-    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).map_err(context("protect", &path))?;
-    let entrance = Entrance { routes: Routes::new(LocalServer::new(service.clone())).prepare(), service };
+    let listener = UnixListener::bind(&path).map_err(file_error("listen on", &path))?;
+    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).map_err(file_error("protect", &path))?;
+    let entrance = SocketRouter { routes: Routes::new(LocalServer::new(service.clone())).prepare(), service };
     Ok(async move {
         let serving = Server::builder().serve_with_incoming_shutdown(
             entrance,
@@ -267,7 +269,7 @@ pub(super) fn serve(
         let ended = async {
             stop.cancelled().await;
             // An answer under way gets out; a client that watches something is cut off.
-            clock.sleep(LAST_ANSWERS).await;
+            clock.sleep(SHUTDOWN_GRACE).await;
         };
         // Cancel safe: whatever is left undone ends with the process.
         tokio::select! {
@@ -279,12 +281,12 @@ pub(super) fn serve(
 }
 
 #[derive(Clone)]
-struct Entrance {
+struct SocketRouter {
     routes: Routes,
     service: LocalService,
 }
 
-impl Service<HttpRequest<Body>> for Entrance {
+impl Service<HttpRequest<Body>> for SocketRouter {
     type Response = HttpResponse<Body>;
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<HttpResponse<Body>, Infallible>> + Send>>;
@@ -299,12 +301,12 @@ impl Service<HttpRequest<Body>> for Entrance {
     }
 }
 
-impl Entrance {
+impl SocketRouter {
     async fn handle(self, mut request: HttpRequest<Body>) -> Result<HttpResponse<Body>, Status> {
         let path = request.uri().path();
         if path.starts_with("/skep.v1.Local/") {
             let span = request_span(&request);
-            let answer = async move { self.routes.oneshot(request).await.map(noted) };
+            let answer = async move { self.routes.oneshot(request).await.map(record_error_in_span) };
             return match answer.instrument(span).await {
                 Ok(response) => Ok(response),
                 Err(never) => match never {},
@@ -317,11 +319,11 @@ impl Entrance {
         if !is_control && !is_upgrade {
             return Err(Status::unimplemented(format!("unknown method {path}")));
         }
-        let active = match self.service.standing().await {
-            Standing::Outside => return Err(refused(ErrorKind::NotInSwarm, NO_SWARM)),
-            Standing::Locked => return Err(status(&NodeError::Locked)),
-            Standing::Damaged(reason) => return Err(refused(ErrorKind::Internal, &reason)),
-            Standing::Member(active) => active,
+        let active = match self.service.swarm_status().await {
+            SwarmStatus::Outside => return Err(error_status(ErrorKind::NotInSwarm, NO_SWARM)),
+            SwarmStatus::Locked => return Err(to_grpc_status(&NodeError::Locked)),
+            SwarmStatus::Damaged(reason) => return Err(error_status(ErrorKind::Internal, &reason)),
+            SwarmStatus::Member(active) => active,
         };
         if is_upgrade {
             let node =
@@ -329,31 +331,32 @@ impl Entrance {
             let answer = active.channel_to_node(&node).await?.oneshot(request).await;
             return Ok(answer.map_err(|error| Status::unavailable(crate::error::chain(&error)))?.map(Body::new));
         }
-        if has_stand_in(path)
-            && let Some(words) = active.why_another_is_asked()
+        if allows_failover(path)
+            && let Some(words) = active.manager_fallback_reason()
         {
-            let hindered = || refused(ErrorKind::NotAManager, &words);
-            let channel = active.managers().channel(lane(path)).await.map_err(|_| hindered())?;
-            let answer = channel.oneshot(request).await.ok().filter(|answer| !is_undecided(answer.headers()));
-            return for_the_user(answer.ok_or_else(hindered)?.map(Body::new));
+            let hindered = || error_status(ErrorKind::NotAManager, &words);
+            let channel = active.managers().channel(lane_for_method(path)).await.map_err(|_| hindered())?;
+            let answer = channel.oneshot(request).await.ok().filter(|answer| !is_no_quorum(answer.headers()));
+            return rewrite_not_a_manager(answer.ok_or_else(hindered)?.map(Body::new));
         }
         if let Some(mut gate) = active.gate() {
             // A client that can open this socket is root on a manager.
             let caller = Caller { role: NodeRole::Manager, addr: None, ..active.identity() };
             request.extensions_mut().insert(Peer { caller: Some(caller), ..Peer::default() });
             return match gate.call(request).await {
-                Ok(response) => for_the_user(response),
+                Ok(response) => rewrite_not_a_manager(response),
                 Err(never) => match never {},
             };
         }
         if !attachment {
-            let hindered = active.why_no_manager();
-            return Err(refused(ErrorKind::NotAManager, hindered.as_deref().unwrap_or(NO_MANAGER)));
+            let hindered = active.manager_error();
+            return Err(error_status(ErrorKind::NotAManager, hindered.as_deref().unwrap_or(NO_MANAGER)));
         }
         let managers = active.managers();
-        let channel = managers.channel(Lane::Calls).await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let channel =
+            managers.channel(ConnectionKind::Calls).await.map_err(|error| Status::unavailable(error.to_string()))?;
         let answer = channel.oneshot(request).await.map_err(|error| {
-            managers.failed();
+            managers.fail_over();
             Status::unavailable(crate::error::chain(&error))
         })?;
         Ok(answer.map(Body::new))
@@ -369,11 +372,11 @@ mod tests {
     #[test]
     fn a_user_on_a_node_that_was_demoted_reads_of_workers() {
         let refused = crate::error::status(Code::PermissionDenied, ErrorKind::NotAManager, "in whatever words");
-        let told = for_the_user(refused.into_http()).err();
+        let told = rewrite_not_a_manager(refused.into_http()).err();
         assert_eq!(told.as_ref().map(Status::message), Some(NO_MANAGER));
         assert_eq!(told.as_ref().map(kind_of), Some(ErrorKind::NotAManager));
         let other = Status::permission_denied("node n was removed from the swarm");
-        assert!(for_the_user(other.into_http()).is_ok());
-        assert!(for_the_user(HttpResponse::new(Body::empty())).is_ok());
+        assert!(rewrite_not_a_manager(other.into_http()).is_ok());
+        assert!(rewrite_not_a_manager(HttpResponse::new(Body::empty())).is_ok());
     }
 }

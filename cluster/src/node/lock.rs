@@ -8,18 +8,18 @@ use tokio_util::sync::CancellationToken;
 
 use super::NodeError;
 use super::bootstrap;
-use super::keys::Lock;
-use super::manager::{Membership, Parts};
-use super::state::Files;
+use super::keys::Autolock;
+use super::manager::{ManagerDeps, Membership};
+use super::state::NodeFiles;
 use crate::error::chain;
 use crate::raft::RaftNode;
 use crate::store::{Store, View};
-use crate::timing::LOOKS_APART;
+use crate::timing::STORE_POLL_MIN_INTERVAL;
 
 /// Runs until `stop`. Only a voting member acts: the state of one that is still catching up may be long out of date.
-pub(super) async fn keep(
+pub(super) async fn run_autolock_sync(
     raft: Arc<RaftNode>,
-    parts: Parts,
+    parts: ManagerDeps,
     mut membership: watch::Receiver<Membership>,
     stop: CancellationToken,
 ) {
@@ -32,7 +32,7 @@ pub(super) async fn keep(
     let mut settled = false;
     loop {
         let view = views.borrow_and_update().clone();
-        let followed = follow(&raft, &parts, &view, &mut settled).await;
+        let followed = sync_autolock(&raft, &parts, &view, &mut settled).await;
         let failed = followed.is_err();
         if let Err(error) = followed {
             tracing::error!(
@@ -41,7 +41,7 @@ pub(super) async fn keep(
             );
         }
         drop(view);
-        parts.surroundings.clock.sleep(LOOKS_APART).await;
+        parts.surroundings.clock.sleep(STORE_POLL_MIN_INTERVAL).await;
         let pause = parts.surroundings.clock.sleep(parts.timing.scale(5000));
         // Cancel safe: all arms only wait.
         tokio::select! {
@@ -53,7 +53,12 @@ pub(super) async fn keep(
 }
 
 /// Applies the setting in `view` and, until `settled`, finishes work that a crash interrupted.
-async fn follow(raft: &Arc<RaftNode>, parts: &Parts, view: &View, settled: &mut bool) -> Result<(), NodeError> {
+async fn sync_autolock(
+    raft: &Arc<RaftNode>,
+    parts: &ManagerDeps,
+    view: &View,
+    settled: &mut bool,
+) -> Result<(), NodeError> {
     let Some(cluster) = view.cluster() else { return Ok(()) };
     let keys = parts.files.keys();
     let is_due = if keys.are_locked() && keys.lock_version() == 0 {
@@ -64,8 +69,8 @@ async fn follow(raft: &Arc<RaftNode>, parts: &Parts, view: &View, settled: &mut 
     } else {
         cluster.unlock_version > keys.lock_version()
     };
-    let wanted = is_due.then(|| Lock::of(cluster)).transpose()?;
-    *settled = wanted.is_none() && (*settled || parts.files.is_settled()?);
+    let wanted = is_due.then(|| Autolock::from_cluster(cluster)).transpose()?;
+    *settled = wanted.is_none() && (*settled || parts.files.is_autolock_applied()?);
     if *settled {
         return Ok(());
     }
@@ -82,17 +87,17 @@ async fn follow(raft: &Arc<RaftNode>, parts: &Parts, view: &View, settled: &mut 
 }
 
 /// Each step leaves files that the key file opens.
-fn apply(raft: &RaftNode, files: &Files, wanted: Option<Lock>) -> Result<(), NodeError> {
+fn apply(raft: &RaftNode, files: &NodeFiles, wanted: Option<Autolock>) -> Result<(), NodeError> {
     if let Some(lock) = wanted {
-        files.keys().change(lock)?;
+        files.keys().set_autolock(lock)?;
     }
-    files.reseal_certificate()?;
+    files.reencrypt_certificate()?;
     let disk = files.keys().disk();
-    if disk.has_older() {
-        raft.reseal()?;
+    if disk.has_older_keys() {
+        raft.reencrypt()?;
         // The cluster object is the last bootstrap object: once it is visible, all of them are in the log.
-        bootstrap::done(&files.bootstrap())?;
-        files.keys().forget_older()?;
+        bootstrap::remove_file(&files.bootstrap_path())?;
+        files.keys().drop_older_keys()?;
     }
     Ok(())
 }

@@ -13,10 +13,10 @@ use tonic::service::Routes;
 
 use super::NodeError;
 use super::bootstrap;
-use super::leader_proxy::Gate;
+use super::leader_proxy::LeaderProxy;
 use super::lock;
 use super::roles;
-use super::state::{Files, State};
+use super::state::{NodeFiles, State};
 use crate::api::ca_server::CaServer;
 use crate::api::control_server::ControlServer;
 use crate::api::dispatcher_server::DispatcherServer;
@@ -25,33 +25,35 @@ use crate::api::log_broker_server::LogBrokerServer;
 use crate::api::raft_membership_client::RaftMembershipClient;
 use crate::api::raft_membership_server::RaftMembershipServer;
 use crate::api::{JoinRaftRequest, StoreTransaction, object, store_action};
-use crate::ca::{CaService, Outside};
+use crate::ca::{CaService, ExternalCaClient};
 use crate::client::REQUEST_BYTES_MAX;
 use crate::control::ControlService;
-use crate::dispatcher::{Dispatcher, Excuse};
-use crate::env::Surroundings;
+use crate::dispatcher::{Dispatcher, UnreachabilityCheck};
+use crate::env::AgentEnv;
 use crate::images::Broker;
 use crate::logs::LogBroker;
 use crate::model::{ManagerStatus, NodeId};
-use crate::raft::{FileSystem, Leadership, Member, MembershipService, Node, Port, RaftNode, RaftSettings};
-use crate::scheduler::{Hearsay, Merits};
+use crate::raft::{
+    FileSystem, Leadership, Member, MembershipService, Node, RaftNode, RaftSettings, ReachabilityMonitor,
+};
+use crate::scheduler::{HintSource, PlacementHints};
 use crate::store::{LEVEL, ProposeError, Store};
 use crate::timing::Timing;
 use crate::transport;
-use crate::transport::{Lane, Managers, Peers, Tls};
+use crate::transport::{ConnectionKind, Managers, Peers, Tls};
 
 /// A manager's dependencies and settings.
 #[derive(Clone)]
-pub(super) struct Parts {
-    pub files: Files,
+pub(super) struct ManagerDeps {
+    pub files: NodeFiles,
     pub state: State,
     pub tls: Arc<Tls>,
     pub peers: Arc<Peers>,
     pub managers: Arc<Managers>,
     /// The client for external certificate authorities.
-    pub outside: Outside,
+    pub outside: ExternalCaClient,
     pub timing: Timing,
-    pub surroundings: Surroundings,
+    pub surroundings: AgentEnv,
     /// Where raft's files are.
     pub disk: Arc<dyn FileSystem>,
     /// Entries between two of its snapshots, until the swarm's own setting is known.
@@ -63,10 +65,10 @@ pub(super) struct Parts {
 /// A running manager.
 pub(super) struct Manager {
     raft: Arc<RaftNode>,
-    gate: Gate,
+    gate: LeaderProxy,
     stop: CancellationToken,
     tasks: TaskTracker,
-    parts: Parts,
+    parts: ManagerDeps,
     membership: watch::Sender<Membership>,
     unannounced: watch::Receiver<String>,
 }
@@ -87,9 +89,9 @@ impl Manager {
     ///
     /// # Errors
     /// If the manager's files cannot be used, or raft does not start.
-    pub(super) async fn start(parts: Parts) -> Result<Arc<Self>, NodeError> {
+    pub(super) async fn start(parts: ManagerDeps) -> Result<Arc<Self>, NodeError> {
         let key = parts.files.disk_key();
-        let first = bootstrap::load(&parts.files.bootstrap(), &key)?;
+        let first = bootstrap::load(&parts.files.bootstrap_path(), &key)?;
         let raft = RaftNode::start(RaftSettings {
             dir: parts.files.raft_dir(),
             files: parts.disk.clone(),
@@ -106,7 +108,7 @@ impl Manager {
         if first.is_none()
             && raft.is_pristine()
             && parts.files.keys().lock_version() != 0
-            && let Err(error) = parts.files.keys().forget_version()
+            && let Err(error) = parts.files.keys().reset_lock_version()
         {
             raft.shutdown().await;
             return Err(error);
@@ -114,11 +116,11 @@ impl Manager {
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         let (leading_sender, leading) = watch::channel(None);
         let ca = CaService::new(raft.clone(), parts.surroundings.clone(), parts.files.root_pem()?);
-        let ca = ca.with_outside(parts.outside.clone());
+        let ca = ca.with_external_ca(parts.outside.clone());
         let here = Routes::new(CaServer::new(ca))
             .add_service(raft.service().into_server())
             .add_service(RaftMembershipServer::new(MembershipService::new(raft.clone())));
-        let gate = Gate::new(raft.clone(), &parts, here.prepare(), leading);
+        let gate = LeaderProxy::new(raft.clone(), &parts, here.prepare(), leading);
         let initialized = first.is_some();
         if initialized {
             raft.initialize().await?;
@@ -127,8 +129,8 @@ impl Manager {
         let known = initialized || !raft.is_pristine();
         let (refusal, unannounced) = watch::channel(String::new());
         tasks.spawn(join_raft(raft.clone(), parts.clone(), known, membership.clone(), refusal, stop.clone()));
-        tasks.spawn(lock::keep(raft.clone(), parts.clone(), membership.subscribe(), stop.clone()));
-        tasks.spawn(lead(raft.clone(), parts.clone(), first, leading_sender, stop.clone()));
+        tasks.spawn(lock::run_autolock_sync(raft.clone(), parts.clone(), membership.subscribe(), stop.clone()));
+        tasks.spawn(run_leadership_loop(raft.clone(), parts.clone(), first, leading_sender, stop.clone()));
         Ok(Arc::new(Self { raft, gate, stop, tasks, parts, membership, unannounced }))
     }
 
@@ -149,7 +151,7 @@ impl Manager {
     }
 
     /// The service that receives its gRPC requests.
-    pub(super) fn gate(&self) -> Gate {
+    pub(super) fn leader_proxy(&self) -> LeaderProxy {
         self.gate.clone()
     }
 
@@ -159,21 +161,21 @@ impl Manager {
     }
 
     /// Why the other managers reject its new address, for example on a cloned host. Empty if they do not.
-    pub(super) fn address_trouble(&self) -> String {
+    pub(super) fn address_error(&self) -> String {
         self.unannounced.borrow().clone()
     }
 
     /// Asks the leader again where it does not name this member as the node's: what raft itself has on disk here may be
     /// from before the node was demoted and promoted again.
-    pub(super) async fn confirm(&self, named: Option<&ManagerStatus>) {
+    pub(super) async fn verify_membership(&self, named: Option<&ManagerStatus>) {
         let doubtful = named.is_none_or(|status| status.raft_id != self.raft.id());
         if !doubtful || *self.membership.borrow() != Membership::Member {
             return;
         }
-        let asking = ask_to_join(&self.raft, &self.parts);
-        let asked = self.parts.surroundings.clock.limit(self.parts.timing.request(), asking).await;
+        let asking = request_raft_join(&self.raft, &self.parts);
+        let asked = self.parts.surroundings.clock.timeout(self.parts.timing.request_timeout(), asking).await;
         let leads = self.raft.leadership().borrow().leading;
-        if asked.is_ok_and(|answer| answer.is_err_and(|status| has_to_begin_anew(&status, leads))) {
+        if asked.is_ok_and(|answer| answer.is_err_and(|status| must_rejoin(&status, leads))) {
             self.membership.send_replace(Membership::Removed);
         }
     }
@@ -190,33 +192,33 @@ impl Manager {
 /// Requests to join until this member is a voter. A former member first waits for the others to confirm its membership.
 async fn join_raft(
     raft: Arc<RaftNode>,
-    parts: Parts,
+    parts: ManagerDeps,
     known: bool,
     membership: watch::Sender<Membership>,
     refusal: watch::Sender<String>,
     stop: CancellationToken,
 ) {
     let votes = || raft.members().iter().any(|member| member.raft_id == raft.id() && member.voter);
-    let patience = if known { parts.timing.request() } else { Duration::ZERO };
+    let patience = if known { parts.timing.request_timeout() } else { Duration::ZERO };
     let clock = parts.surroundings.clock.clone();
     let begun = clock.instant();
     loop {
         if votes() {
             membership.send_replace(Membership::Member);
-            announce(&raft, &parts, &refusal, &stop).await;
+            announce_address(&raft, &parts, &refusal, &stop).await;
             refusal.send_replace(String::new());
-            return tell_trouble(&raft, &parts, &stop).await;
+            return report_storage_errors(&raft, &parts, &stop).await;
         }
         let patient = clock.instant().saturating_duration_since(begun) < patience;
-        if !patient && let Err(status) = ask_to_join(&raft, &parts).await {
+        if !patient && let Err(status) = request_raft_join(&raft, &parts).await {
             if is_removed(&status) {
                 membership.send_replace(Membership::Removed);
                 return;
             }
-            let reason = transport::explain(&status);
+            let reason = transport::describe_status(&status);
             tracing::warn!(reason, "not yet a member of raft");
             membership.send_replace(Membership::Joining(reason));
-            parts.managers.failed();
+            parts.managers.fail_over();
         }
         let pause = if patient || votes() { 20 } else { 500 };
         // Cancel safe: both arms only wait.
@@ -228,7 +230,12 @@ async fn join_raft(
 }
 
 /// Tells the others where this member is now, if it has moved while it was away.
-async fn announce(raft: &Arc<RaftNode>, parts: &Parts, refusal: &watch::Sender<String>, stop: &CancellationToken) {
+async fn announce_address(
+    raft: &Arc<RaftNode>,
+    parts: &ManagerDeps,
+    refusal: &watch::Sender<String>,
+    stop: &CancellationToken,
+) {
     let addr = &parts.state.advertise_addr;
     let is_known = || raft.members().iter().any(|member| member.raft_id == raft.id() && member.addr == *addr);
     while !is_known() {
@@ -236,14 +243,14 @@ async fn announce(raft: &Arc<RaftNode>, parts: &Parts, refusal: &watch::Sender<S
             let node = Node { node_id: parts.state.node_id.clone(), addr: addr.clone() };
             raft.add_member(raft.id(), node).await.map_err(|error| error.to_string())
         } else {
-            ask_to_join(raft, parts).await.map_err(|status| transport::explain(&status))
+            request_raft_join(raft, parts).await.map_err(|status| transport::describe_status(&status))
         };
         match told {
             Ok(()) => tracing::info!(addr, "announced this manager's new address"),
             Err(reason) => {
                 tracing::warn!(addr, reason, "cannot announce this manager's new address yet");
                 refusal.send_replace(format!("the managers do not know this one at {addr}: {reason}"));
-                parts.managers.failed();
+                parts.managers.fail_over();
             }
         }
         // Cancel safe: both arms only wait.
@@ -255,15 +262,15 @@ async fn announce(raft: &Arc<RaftNode>, parts: &Parts, refusal: &watch::Sender<S
 }
 
 /// Reports to the leader why this manager cannot write, and when it can again.
-async fn tell_trouble(raft: &RaftNode, parts: &Parts, stop: &CancellationToken) {
+async fn report_storage_errors(raft: &RaftNode, parts: &ManagerDeps, stop: &CancellationToken) {
     loop {
-        let trouble = raft.trouble().unwrap_or_default();
+        let trouble = raft.storage_error().unwrap_or_default();
         let noted = raft.view().nodes().get(parts.state.node_id.as_str()).and_then(|node| node.manager_status.clone());
         // A leader reports its own error when queried: it may be unable to store it.
         let is_news = noted.is_some_and(|noted| noted.trouble != trouble) && !raft.leadership().borrow().leading;
-        if is_news && let Err(status) = ask_to_join(raft, parts).await {
+        if is_news && let Err(status) = request_raft_join(raft, parts).await {
             tracing::debug!(
-                reason = transport::explain(&status),
+                reason = transport::describe_status(&status),
                 "cannot report this manager's storage error to the leader"
             );
         }
@@ -280,35 +287,38 @@ fn is_removed(status: &tonic::Status) -> bool {
 }
 
 /// A leader was not removed: it has formed a cluster of its own, and the rejection comes from the managers it left.
-fn has_to_begin_anew(refusal: &tonic::Status, leads: bool) -> bool {
+fn must_rejoin(refusal: &tonic::Status, leads: bool) -> bool {
     !leads && is_removed(refusal)
 }
 
-async fn ask_to_join(raft: &RaftNode, parts: &Parts) -> Result<(), tonic::Status> {
-    let channel =
-        parts.managers.channel(Lane::Calls).await.map_err(|error| tonic::Status::unavailable(error.to_string()))?;
+async fn request_raft_join(raft: &RaftNode, parts: &ManagerDeps) -> Result<(), tonic::Status> {
+    let channel = parts
+        .managers
+        .channel(ConnectionKind::Calls)
+        .await
+        .map_err(|error| tonic::Status::unavailable(error.to_string()))?;
     let mut request = tonic::Request::new(JoinRaftRequest {
         raft_id: raft.id(),
         addr: parts.state.advertise_addr.clone(),
-        trouble: raft.trouble().unwrap_or_default(),
+        trouble: raft.storage_error().unwrap_or_default(),
         level: LEVEL,
     });
-    request.set_timeout(parts.timing.catch_up());
+    request.set_timeout(parts.timing.catch_up_timeout());
     let answer = RaftMembershipClient::new(channel).join_raft(request).await?.into_inner();
     let members = answer.members.into_iter();
     parts.managers.set(members.map(|m| crate::api::ManagerPeer { node_id: m.node_id, addr: m.addr }).collect());
     Ok(())
 }
 
-async fn lead(
+async fn run_leadership_loop(
     raft: Arc<RaftNode>,
-    parts: Parts,
+    parts: ManagerDeps,
     mut first: Option<StoreTransaction>,
     routes: watch::Sender<Option<Routes>>,
     stop: CancellationToken,
 ) {
     let mut leadership = raft.leadership();
-    let port = Arc::new(Port::new(raft.clone()));
+    let port = Arc::new(ReachabilityMonitor::new(raft.clone()));
     loop {
         let mut predecessor = None;
         let has_won = |now: &Leadership| {
@@ -323,7 +333,7 @@ async fn lead(
             () = stop.cancelled() => return,
             won = leadership.wait_for(has_won) => if won.is_err() { return },
         }
-        if let Err(error) = prepare(&raft, &parts, &mut first).await {
+        if let Err(error) = prepare_leadership(&raft, &parts, &mut first).await {
             tracing::warn!(
                 error = crate::error::chain(&error),
                 "won the leader election, but cannot act as leader yet"
@@ -334,7 +344,7 @@ async fn lead(
         tracing::info!("this manager leads");
         let term = stop.child_token();
         let brains = TaskTracker::new();
-        routes.send_replace(Some(start_brains(&raft, &parts, &port, predecessor, &brains, &term)));
+        routes.send_replace(Some(start_reconcilers(&raft, &parts, &port, predecessor, &brains, &term)));
         // Cancel safe: both arms only wait.
         tokio::select! {
             () = stop.cancelled() => {}
@@ -351,18 +361,18 @@ async fn lead(
 ///
 /// Complete means that everything before an entry of the current term is applied. openraft lets a restarted sole leader
 /// continue without an election, and then treats a state as current although none of the log is applied yet.
-async fn prepare(
+async fn prepare_leadership(
     raft: &Arc<RaftNode>,
-    parts: &Parts,
+    parts: &ManagerDeps,
     first: &mut Option<StoreTransaction>,
 ) -> Result<(), ProposeError> {
     raft.propose(Vec::new()).await?;
     if let Some(transaction) = first.clone() {
-        for mut part in bootstrap::missing(&raft.view(), transaction) {
-            part.actions.iter_mut().for_each(|action| with_raft_id(action, &parts.state.node_id, raft.id()));
+        for mut part in bootstrap::uncommitted_transactions(&raft.view(), transaction) {
+            part.actions.iter_mut().for_each(|action| set_raft_id(action, &parts.state.node_id, raft.id()));
             raft.submit(part).await?;
         }
-        if let Err(error) = bootstrap::done(&parts.files.bootstrap()) {
+        if let Err(error) = bootstrap::remove_file(&parts.files.bootstrap_path()) {
             tracing::warn!(
                 error = crate::error::chain(&error),
                 "the bootstrap objects are committed, but their file cannot be removed"
@@ -371,13 +381,13 @@ async fn prepare(
         *first = None;
     }
     let prepared = async {
-        raft.settle().await?;
+        raft.finish_joint_config().await?;
         raft.raise_level().await
     };
     prepared.await.map_err(|error| ProposeError::Stopped(error.to_string()))
 }
 
-fn with_raft_id(action: &mut crate::api::StoreAction, node_id: &str, raft_id: u64) {
+fn set_raft_id(action: &mut crate::api::StoreAction, node_id: &str, raft_id: u64) {
     if let Some(store_action::Action::Create(created)) = &mut action.action
         && let Some(object::Object::Node(node)) = &mut created.object
         && node.id == node_id
@@ -388,58 +398,66 @@ fn with_raft_id(action: &mut crate::api::StoreAction, node_id: &str, raft_id: u6
 }
 
 /// Scheduling hints that nodes report: which have the image, and their load.
-fn hearsay(images: &Broker, dispatcher: &Dispatcher) -> Hearsay {
+fn placement_hints(images: &Broker, dispatcher: &Dispatcher) -> HintSource {
     let (images, dispatcher) = (images.clone(), dispatcher.clone());
-    Arc::new(move |image| Merits { having: images.having(image), busy: dispatcher.loads() })
+    Arc::new(move |image| PlacementHints { having: images.nodes_with_image(image), busy: dispatcher.loads() })
 }
 
-fn excuse(port: Arc<Port>) -> Excuse {
+fn port_reachability_check(port: Arc<ReachabilityMonitor>) -> UnreachabilityCheck {
     Box::new(move || {
         let port = port.clone();
-        async move { port.look().await }.boxed()
+        async move { port.check().await }.boxed()
     })
 }
 
 /// The node of the leader whom this member has followed last, if it was not heard of within the time that a worker has to come back.
-async fn fallen(raft: Arc<RaftNode>, parts: Parts, predecessor: Option<Member>) -> Option<NodeId> {
+async fn failed_predecessor(raft: Arc<RaftNode>, parts: ManagerDeps, predecessor: Option<Member>) -> Option<NodeId> {
     let predecessor = predecessor?;
-    let waited = parts.timing.return_of_node();
+    let waited = parts.timing.node_reconnect_timeout();
     parts.surroundings.clock.sleep(waited).await;
     // One that was demoted is not asked any more.
     let is_member = raft.members().iter().any(|member| member.raft_id == predecessor.raft_id);
     // Responses from before this manager became leader, such as while it was starting, prove nothing.
-    let is_heard = raft.has_answered(predecessor.raft_id, waited) || raft.has_called(predecessor.raft_id, waited);
+    let is_heard =
+        raft.has_answered(predecessor.raft_id, waited) || raft.has_sent_pre_vote(predecessor.raft_id, waited);
     (is_member && !is_heard).then(|| predecessor.node_id.into())
 }
 
-fn start_brains(
+fn start_reconcilers(
     raft: &Arc<RaftNode>,
-    parts: &Parts,
-    port: &Arc<Port>,
+    parts: &ManagerDeps,
+    port: &Arc<ReachabilityMonitor>,
     predecessor: Option<Member>,
     tasks: &TaskTracker,
     stop: &CancellationToken,
 ) -> Routes {
     let store: Arc<dyn Store> = raft.clone();
     let given = || parts.surroundings.clone();
-    let dispatcher =
-        Dispatcher::new(store.clone(), parts.timing, given(), stop.clone()).with_excuse(excuse(port.clone()));
+    let dispatcher = Dispatcher::new(store.clone(), parts.timing, given(), stop.clone())
+        .with_unreachability_check(port_reachability_check(port.clone()));
     let logs = LogBroker::new(store.clone(), given(), stop.clone());
     let control =
         ControlService::new(store.clone(), Some(raft.clone()), logs.clone(), parts.timing, given(), stop.clone())
-            .with_outside(parts.outside.clone())
-            .with_looks(dispatcher.looks());
+            .with_external_ca(parts.outside.clone())
+            .with_usage_watchers(dispatcher.usage_watchers());
     let images = Broker::new(store.clone(), given().clock);
-    let hearsay = hearsay(&images, &dispatcher);
-    tasks.spawn(crate::leader::run_leader(store.clone(), control.turn(), hearsay, parts.timing, given(), stop.clone()));
+    let hearsay = placement_hints(&images, &dispatcher);
+    tasks.spawn(crate::leader::run_leader(
+        store.clone(),
+        control.allocation_lock(),
+        hearsay,
+        parts.timing,
+        given(),
+        stop.clone(),
+    ));
     tasks.spawn(roles::run(raft.clone(), parts.timing, given().clock, stop.clone()));
     tasks.spawn({
         let (raft, stop) = (raft.clone(), stop.clone());
-        async move { raft.keep_level(&stop).await }
+        async move { raft.run_level_upgrade(&stop).await }
     });
     tasks.spawn({
         let (port, stop) = (port.clone(), stop.clone());
-        async move { stop.run_until_cancelled(port.watch()).await }
+        async move { stop.run_until_cancelled(port.run()).await }
     });
     tasks.spawn(control.clone().run());
     tasks.spawn({
@@ -447,7 +465,7 @@ fn start_brains(
         async move { logs.run().await }
     });
     tasks.spawn({
-        let (dispatcher, fallen) = (dispatcher.clone(), fallen(raft.clone(), parts.clone(), predecessor));
+        let (dispatcher, fallen) = (dispatcher.clone(), failed_predecessor(raft.clone(), parts.clone(), predecessor));
         async move { dispatcher.run(fallen).await }
     });
     let ca = CaService::new(store, given(), parts.files.root_pem().unwrap_or_default());
@@ -455,7 +473,7 @@ fn start_brains(
         .add_service(DispatcherServer::new(dispatcher).max_decoding_message_size(8 << 20))
         .add_service(LogBrokerServer::new(logs).max_decoding_message_size(8 << 20))
         .add_service(ImagesServer::new(images))
-        .add_service(CaServer::new(ca.with_outside(parts.outside.clone())))
+        .add_service(CaServer::new(ca.with_external_ca(parts.outside.clone())))
         .add_service(RaftMembershipServer::new(MembershipService::new(raft.clone())))
         .prepare()
 }
@@ -467,8 +485,8 @@ mod tests {
     #[test]
     fn a_leader_keeps_its_log_whoever_says_that_it_was_removed() {
         let removed = tonic::Status::aborted("removed");
-        assert!(!has_to_begin_anew(&removed, true));
-        assert!(has_to_begin_anew(&removed, false));
-        assert!(!has_to_begin_anew(&tonic::Status::unavailable("no leader"), false));
+        assert!(!must_rejoin(&removed, true));
+        assert!(must_rejoin(&removed, false));
+        assert!(!must_rejoin(&tonic::Status::unavailable("no leader"), false));
     }
 }

@@ -24,7 +24,7 @@ mod state;
 
 pub use self::health::Vitals;
 #[cfg(any(test, feature = "sim"))]
-pub(crate) use self::sim_manager::{Lone, Machine, found};
+pub(crate) use self::sim_manager::{SimManager, SimManagerHost, bootstrap_managers};
 pub use layout::{is_joined, socket_path};
 
 use std::path::PathBuf;
@@ -40,15 +40,15 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::api::{LeaveResponse, UnlockResponse};
-use crate::ca::{Outside, UnlockKey};
-use crate::env::Surroundings;
+use crate::ca::{ExternalCaClient, UnlockKey};
+use crate::env::AgentEnv;
 use crate::executor::Executor;
 use crate::timing::Timing;
 use crate::transport::Tls;
-use active::Active;
+use active::ActiveNode;
 use layout::Layout;
-use local::{Command, LocalService, Standing};
-use state::Files;
+use local::{Command, LocalService, SwarmStatus};
+use state::NodeFiles;
 
 /// What the agent of a machine needs.
 #[derive(Clone)]
@@ -66,16 +66,16 @@ pub struct NodeConfig {
     /// Time limits.
     pub timing: Timing,
     /// The clock and random number generator.
-    pub surroundings: Surroundings,
+    pub surroundings: AgentEnv,
     /// Exposes the node's health to other components.
     pub vitals: Vitals,
 }
 
 impl NodeConfig {
     /// The client for external certificate authorities. It presents this node's certificate, if there is one.
-    fn outside(&self, tls: Option<Arc<Tls>>) -> Outside {
+    fn external_ca_client(&self, tls: Option<Arc<Tls>>) -> ExternalCaClient {
         let clock = self.surroundings.clock.clone();
-        Outside { tls, machine: self.executor.clone(), timing: self.timing, clock }
+        ExternalCaClient { tls, machine: self.executor.clone(), timing: self.timing, clock }
     }
 }
 
@@ -211,7 +211,7 @@ pub async fn run_until(config: NodeConfig, stop: CancellationToken) -> Result<()
     let (serving, clock) = (CancellationToken::new(), config.surroundings.clock.clone());
     #[expect(clippy::disallowed_methods, reason = "awaited below")]
     let server = tokio::spawn(local::serve(layout.socket(), service.clone(), clock, serving.clone())?);
-    let outcome = Node { config, layout, service, inbox }.work(stop).await;
+    let outcome = Node { config, layout, service, inbox }.run_command_loop(stop).await;
     serving.cancel();
     if let Err(error) = server.await {
         tracing::error!(%error, "the control socket's task failed");
@@ -227,29 +227,29 @@ struct Node {
 }
 
 /// The state change that results from a command.
-enum Next {
+enum Transition {
     Stay,
-    Activate(Box<setup::Prepared>),
+    Activate(Box<setup::PendingActivation>),
     /// It has stopped, and is still a member.
     Resume,
-    Become(Standing),
+    Become(SwarmStatus),
     Left,
 }
 
 impl Node {
-    async fn work(mut self, stop: CancellationToken) -> Result<(), NodeError> {
+    async fn run_command_loop(mut self, stop: CancellationToken) -> Result<(), NodeError> {
         let mut standing = match self.layout.is_joined() {
-            true => self.take_up().await?,
+            true => self.resume_membership().await?,
             false => {
-                self.service.set_standing(Standing::Outside);
-                Standing::Outside
+                self.service.set_swarm_status(SwarmStatus::Outside);
+                SwarmStatus::Outside
             }
         };
         // Pending requests are told that the agent is stopping when it exits.
         let mut answering = JoinSet::new();
-        let mut idle = self.config.surroundings.clock.sleep(self.config.timing.idle());
+        let mut idle = self.config.surroundings.clock.sleep(self.config.timing.idle_exit_timeout());
         loop {
-            let is_outside = matches!(standing, Standing::Outside);
+            let is_outside = matches!(standing, SwarmStatus::Outside);
             // Cancel safe: a command is taken only when `recv` returns it, the rest only wait.
             let command = tokio::select! {
                 () = stop.cancelled() => break,
@@ -259,48 +259,48 @@ impl Node {
             let Some(command) = command else { break };
             let span = command.span();
             match self.execute(command, &standing).instrument(span).await {
-                Next::Stay => {}
-                Next::Resume => standing = self.take_up().await?,
-                Next::Become(other) => standing = other,
-                Next::Activate(prepared) => {
+                Transition::Stay => {}
+                Transition::Resume => standing = self.resume_membership().await?,
+                Transition::Become(other) => standing = other,
+                Transition::Activate(prepared) => {
                     let answer = prepared.answer.clone();
                     match self.activate(None, prepared.listener).await {
                         Ok(started) => {
-                            answering.spawn(started.clone().answer_when_ready(answer));
-                            standing = Standing::Member(started);
+                            answering.spawn(started.clone().respond_when_ready(answer));
+                            standing = SwarmStatus::Member(started);
                         }
                         Err(error) => answer.fail(&error),
                     }
                 }
-                Next::Left if self.config.stays => {
-                    standing = Standing::Outside;
-                    idle = self.config.surroundings.clock.sleep(self.config.timing.idle());
+                Transition::Left if self.config.stays => {
+                    standing = SwarmStatus::Outside;
+                    idle = self.config.surroundings.clock.sleep(self.config.timing.idle_exit_timeout());
                 }
-                Next::Left => return Ok(()),
+                Transition::Left => return Ok(()),
             }
         }
         answering.shutdown().await;
-        if let Standing::Member(active) = standing {
+        if let SwarmStatus::Member(active) = standing {
             active.stop().await;
         }
         Ok(())
     }
 
     /// Restores the node's earlier role. A locked manager waits for the unlock key; its containers keep running.
-    async fn take_up(&self) -> Result<Standing, NodeError> {
+    async fn resume_membership(&self) -> Result<SwarmStatus, NodeError> {
         match self.activate(None, None).await {
-            Ok(active) => Ok(Standing::Member(active)),
+            Ok(active) => Ok(SwarmStatus::Member(active)),
             Err(NodeError::Locked) => {
                 tracing::warn!("this manager's keys are locked: it takes no part in the swarm until it is unlocked");
-                self.service.set_standing(Standing::Locked);
-                Ok(Standing::Locked)
+                self.service.set_swarm_status(SwarmStatus::Locked);
+                Ok(SwarmStatus::Locked)
             }
             // Keep running: leaving the swarm needs an agent.
             Err(error @ NodeError::Damaged { .. }) => {
                 let reason = crate::error::chain(&error);
                 tracing::error!(error = reason, "this node takes no part in the swarm");
-                self.service.set_standing(Standing::Damaged(reason.clone()));
-                Ok(Standing::Damaged(reason))
+                self.service.set_swarm_status(SwarmStatus::Damaged(reason.clone()));
+                Ok(SwarmStatus::Damaged(reason))
             }
             Err(error) => Err(error),
         }
@@ -310,77 +310,77 @@ impl Node {
         &self,
         unlock: Option<&UnlockKey>,
         listener: Option<TcpListener>,
-    ) -> Result<Arc<Active>, NodeError> {
-        let files = Files::open(self.layout.swarm(), unlock)?;
+    ) -> Result<Arc<ActiveNode>, NodeError> {
+        let files = NodeFiles::open(self.layout.swarm(), unlock)?;
         self.config.executor.enter();
-        let active = Active::start(&self.config, files, listener).await?;
-        self.service.set_standing(Standing::Member(active.clone()));
+        let active = ActiveNode::start(&self.config, files, listener).await?;
+        self.service.set_swarm_status(SwarmStatus::Member(active.clone()));
         Ok(active)
     }
 
-    async fn execute(&self, command: Command, standing: &Standing) -> Next {
+    async fn execute(&self, command: Command, standing: &SwarmStatus) -> Transition {
         match command {
             Command::Init { request, answer } => match standing {
-                Standing::Member(active) if request.force_new_cluster => {
+                SwarmStatus::Member(active) if request.force_new_cluster => {
                     answer.send(active.force_new_cluster(&request).await);
-                    Next::Stay
+                    Transition::Stay
                 }
-                Standing::Locked if request.force_new_cluster => {
+                SwarmStatus::Locked if request.force_new_cluster => {
                     answer.fail(&NodeError::Locked);
-                    Next::Stay
+                    Transition::Stay
                 }
-                Standing::Locked | Standing::Damaged(_) | Standing::Member(_) => {
+                SwarmStatus::Locked | SwarmStatus::Damaged(_) | SwarmStatus::Member(_) => {
                     answer.fail(&setup::already_joined());
-                    Next::Stay
+                    Transition::Stay
                 }
-                Standing::Outside => {
-                    self.prepared(setup::init(&self.config, &self.layout, *request).await, answer.into())
+                SwarmStatus::Outside => {
+                    self.activate_if_ready(setup::init(&self.config, &self.layout, *request).await, answer.into())
                 }
             },
             Command::Join { request, answer } => match standing {
-                Standing::Locked | Standing::Damaged(_) | Standing::Member(_) => {
+                SwarmStatus::Locked | SwarmStatus::Damaged(_) | SwarmStatus::Member(_) => {
                     answer.fail(&setup::already_joined());
-                    Next::Stay
+                    Transition::Stay
                 }
-                Standing::Outside => {
-                    self.prepared(setup::join(&self.config, &self.layout, request).await, answer.into())
+                SwarmStatus::Outside => {
+                    self.activate_if_ready(setup::join(&self.config, &self.layout, request).await, answer.into())
                 }
             },
             Command::Leave { force, answer } => match self.leave(force, standing).await {
                 Ok(warning) => {
-                    self.service.set_standing(Standing::Outside);
+                    self.service.set_swarm_status(SwarmStatus::Outside);
                     answer.send(Ok(LeaveResponse { warning: warning.unwrap_or_default() }));
-                    Next::Left
+                    Transition::Left
                 }
                 Err(error) => {
                     answer.fail(&error);
-                    let is_stopped = matches!(standing, Standing::Member(active) if active.is_stopped());
-                    if is_stopped { Next::Resume } else { Next::Stay }
+                    let is_stopped = matches!(standing, SwarmStatus::Member(active) if active.is_stopped());
+                    if is_stopped { Transition::Resume } else { Transition::Stay }
                 }
             },
             Command::Unlock { key, answer } => match self.unlock(&key, standing).await {
                 Ok(active) => {
                     answer.send(Ok(UnlockResponse {}));
-                    Next::Become(Standing::Member(active))
+                    Transition::Become(SwarmStatus::Member(active))
                 }
                 Err(error) => {
                     answer.fail(&error);
-                    Next::Stay
+                    Transition::Stay
                 }
             },
         }
     }
 
     /// Returns what is left for the user to do.
-    async fn leave(&self, force: bool, standing: &Standing) -> Result<Option<String>, NodeError> {
+    async fn leave(&self, force: bool, standing: &SwarmStatus) -> Result<Option<String>, NodeError> {
         match standing {
-            Standing::Outside => Err(not_joined()),
-            Standing::Member(active) => active.leave(force, &self.layout).await,
-            Standing::Locked if !force => Err(NodeError::Locked),
-            Standing::Damaged(reason) if !force => Err(NodeError::refused(ErrorKind::Internal, reason)),
-            Standing::Locked | Standing::Damaged(_) => {
+            SwarmStatus::Outside => Err(not_joined()),
+            SwarmStatus::Member(active) => active.leave(force, &self.layout).await,
+            SwarmStatus::Locked if !force => Err(NodeError::Locked),
+            SwarmStatus::Damaged(reason) if !force => Err(NodeError::refused(ErrorKind::Internal, reason)),
+            SwarmStatus::Locked | SwarmStatus::Damaged(_) => {
                 self.config.executor.leave().await?;
-                self.layout.forget()?;
+                self.layout.remove_swarm_state()?;
                 Ok(Some(
                     "the managers do not know that this node left, as its keys were locked or damaged: if it was one of them, \
                      demote it there with \"skep node demote\"; remove it with \"skep node rm\""
@@ -390,12 +390,12 @@ impl Node {
         }
     }
 
-    async fn unlock(&self, key: &str, standing: &Standing) -> Result<Arc<Active>, NodeError> {
+    async fn unlock(&self, key: &str, standing: &SwarmStatus) -> Result<Arc<ActiveNode>, NodeError> {
         match standing {
-            Standing::Outside => Err(not_joined()),
-            Standing::Member(_) => Err(NodeError::refused(ErrorKind::Conflict, "swarm is not locked")),
-            Standing::Damaged(reason) => Err(NodeError::refused(ErrorKind::Internal, reason)),
-            Standing::Locked => {
+            SwarmStatus::Outside => Err(not_joined()),
+            SwarmStatus::Member(_) => Err(NodeError::refused(ErrorKind::Conflict, "swarm is not locked")),
+            SwarmStatus::Damaged(reason) => Err(NodeError::refused(ErrorKind::Internal, reason)),
+            SwarmStatus::Locked => {
                 let active = self.activate(Some(&UnlockKey::parse(key)?), None).await?;
                 tracing::info!("this manager was unlocked");
                 Ok(active)
@@ -403,12 +403,16 @@ impl Node {
         }
     }
 
-    fn prepared(&self, outcome: Result<setup::Ready, NodeError>, answer: local::Started) -> Next {
+    fn activate_if_ready(
+        &self,
+        outcome: Result<setup::SetupOutcome, NodeError>,
+        answer: local::StartResponder,
+    ) -> Transition {
         match outcome {
-            Ok(ready) => Next::Activate(Box::new(setup::Prepared { listener: ready.listener, answer })),
+            Ok(ready) => Transition::Activate(Box::new(setup::PendingActivation { listener: ready.listener, answer })),
             Err(error) => {
                 answer.fail(&error);
-                Next::Stay
+                Transition::Stay
             }
         }
     }

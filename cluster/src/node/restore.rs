@@ -6,12 +6,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use skep_common::ErrorKind;
 
-use super::layout::{Layout, context};
-use super::setup::{Ready, addresses_of, bind, prepare};
-use super::state::{Files, Manager, State, availability};
+use super::layout::{Layout, file_error};
+use super::setup::{SetupOutcome, bind, create_state_dir, parse_addresses};
+use super::state::{NodeFiles, State, StoredManager, parse_availability};
 use super::{NodeConfig, NodeError, bootstrap};
 use crate::api::{InitRequest, RestoreFrom, StoreTransaction};
-use crate::ca::{self, Issued};
+use crate::ca::{self, IssuedCertificate};
 use crate::model::{Node, NodeRole, NodeSpec};
 use crate::store::{View, create, update};
 use crate::transport::Caller;
@@ -25,17 +25,17 @@ pub(super) async fn restore(
     layout: &Layout,
     request: &InitRequest,
     from: &RestoreFrom,
-) -> Result<Ready, NodeError> {
-    let addresses = addresses_of(&request.listen_addr, &request.advertise_addr, &request.data_path_addr)?;
+) -> Result<SetupOutcome, NodeError> {
+    let addresses = parse_addresses(&request.listen_addr, &request.advertise_addr, &request.data_path_addr)?;
     let path = std::path::Path::new(&from.path);
-    let file = std::fs::read(path).map_err(context("read", path))?;
+    let file = std::fs::read(path).map_err(file_error("read", path))?;
     let refused = |error: crate::Error| NodeError::refused(error.kind(), format!("{}: {error}", from.path));
     let mut view = crate::backup::open(&file, &from.key).map_err(refused)?;
     let listener = bind(&addresses.listen).await?;
     let given = &config.surroundings;
     let description = config.executor.describe(&addresses.data_path).await?;
     let advertised: Option<SocketAddr> = addresses.advertise.parse().ok();
-    let former = advertised.and_then(|at| former_self(&view, &description.hostname, at.ip()));
+    let former = advertised.and_then(|at| find_own_node(&view, &description.hostname, at.ip()));
     let id = former.as_ref().map_or_else(|| given.chance.id(), |node| node.id.to_string());
     let now_ns = given.clock.now_ns();
     let caller = Caller {
@@ -44,7 +44,8 @@ pub(super) async fn restore(
         cluster_id: view.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),
         addr: advertised,
     };
-    let new = Node { description: Some(description), ..ca::new_node(&caller, availability(request.availability)) };
+    let new =
+        Node { description: Some(description), ..ca::new_node(&caller, parse_availability(request.availability)) };
     let action = match former {
         Some(former) => {
             let spec = NodeSpec { desired_role: new.role, ..former.spec.clone() };
@@ -55,21 +56,22 @@ pub(super) async fn restore(
     let joins = StoreTransaction { actions: vec![action], time_ns: now_ns, ..StoreTransaction::default() };
     let joined = view.apply(&joins, view.version() + 1);
     joined.map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string()))?;
-    let (key, chain_pem) = ca::issue_own(&view, &id, &config.outside(None), given.clock.now()).await?;
+    let (key, chain_pem) =
+        ca::self_issue_certificate(&view, &id, &config.external_ca_client(None), given.clock.now()).await?;
     let root = view.cluster().and_then(|cluster| cluster.root_ca.clone()).unwrap_or_default();
-    let first = bootstrap::surviving(&view, &id, &addresses.advertise, now_ns);
-    let issued = Issued { node_id: id.clone(), role: caller.role, chain_pem, cluster_id: caller.cluster_id };
-    let this = Manager { node_id: id, addr: addresses.advertise.clone() };
+    let first = bootstrap::recovery_transaction(&view, &id, &addresses.advertise, now_ns);
+    let issued = IssuedCertificate { node_id: id.clone(), role: caller.role, chain_pem, cluster_id: caller.cluster_id };
+    let this = StoredManager { node_id: id, addr: addresses.advertise.clone() };
     let state = State::new(&issued, addresses, vec![this]);
-    prepare(layout, |dir| {
-        let files = Files::create(dir, &root.cert_pem, &key, &issued.chain_pem, &state)?;
-        bootstrap::save(&files.bootstrap(), &files.disk_key(), &first)
+    create_state_dir(layout, |dir| {
+        let files = NodeFiles::create(dir, &root.cert_pem, &key, &issued.chain_pem, &state)?;
+        bootstrap::save(&files.bootstrap_path(), &files.disk_key(), &first)
     })?;
-    Ok(Ready { listener: Some(listener) })
+    Ok(SetupOutcome { listener: Some(listener) })
 }
 
 /// This host's node in the backup. The host inherits its labels and the volumes that tasks are pinned to.
-fn former_self(view: &View, hostname: &str, address: IpAddr) -> Option<Node> {
+fn find_own_node(view: &View, hostname: &str, address: IpAddr) -> Option<Node> {
     let is_here = |node: &Node| node.hostname() == hostname && node.status.addr.parse() == Ok(address);
     // Of a machine that has joined more than once, the last.
     let known = view.nodes().values().filter(|node| is_here(node) && !node.has_left());

@@ -11,7 +11,7 @@ use crate::env::Clock;
 use crate::model::{Node, NodeRole};
 use crate::raft::RaftNode;
 use crate::store::{ProposeError, Store, update};
-use crate::timing::{LOOKS_APART, Timing};
+use crate::timing::{STORE_POLL_MIN_INTERVAL, Timing};
 
 /// Works until `stop`.
 pub(super) async fn run(raft: Arc<RaftNode>, timing: Timing, clock: Arc<dyn Clock>, stop: CancellationToken) {
@@ -28,7 +28,7 @@ pub(super) async fn run(raft: Arc<RaftNode>, timing: Timing, clock: Arc<dyn Cloc
                 return;
             }
         }
-        clock.sleep(LOOKS_APART).await;
+        clock.sleep(STORE_POLL_MIN_INTERVAL).await;
         // Cancel safe: all arms only wait.
         tokio::select! {
             () = stop.cancelled() => return,
@@ -47,7 +47,7 @@ async fn reconcile(raft: &RaftNode, node: &Node) -> Result<(), String> {
         let own = raft.members().iter().any(|m| m.raft_id == raft.id() && node.id == m.node_id);
         if own {
             // The next leader demotes us.
-            return raft.hand_over().await.map_err(|error| error.to_string());
+            return raft.transfer_leadership().await.map_err(|error| error.to_string());
         }
         raft.remove_node(&node.id).await.map_err(|error| error.to_string())?;
     }

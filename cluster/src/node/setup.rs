@@ -8,13 +8,13 @@ use skep_common::ErrorKind;
 use tokio::net::TcpListener;
 
 use super::bootstrap;
-use super::layout::{Layout, make_dir, remove_dir};
-use super::local::Started;
-use super::state::{Files, Manager, State, availability};
+use super::layout::{Layout, create_private_dir, remove_dir};
+use super::local::StartResponder;
+use super::state::{NodeFiles, State, StoredManager, parse_availability};
 use super::{NodeConfig, NodeError};
 use crate::DEFAULT_PORT;
 use crate::api::{InitRequest, JoinRequest};
-use crate::ca::{self, Application, CaError, Issued, JoinToken, NodeKey};
+use crate::ca::{self, CaError, IssuedCertificate, JoinParams, JoinToken, NodeKey};
 use crate::model::{NodeRole, is_data_path};
 use crate::transport;
 use crate::transport::{Caller, WireError};
@@ -28,15 +28,15 @@ pub(super) struct Addresses {
 }
 
 /// The files are in place.
-pub(super) struct Ready {
+pub(super) struct SetupOutcome {
     /// For a manager: bound before anything was written.
     pub listener: Option<TcpListener>,
 }
 
 /// A node that is ready to start, and the request that waits for it.
-pub(super) struct Prepared {
+pub(super) struct PendingActivation {
     pub listener: Option<TcpListener>,
-    pub answer: Started,
+    pub answer: StartResponder,
 }
 
 /// Docker's words for a second init or join.
@@ -51,11 +51,15 @@ pub(super) fn already_joined() -> NodeError {
 ///
 /// # Errors
 /// If the request is invalid or a file cannot be created. No partial state remains.
-pub(super) async fn init(config: &NodeConfig, layout: &Layout, request: InitRequest) -> Result<Ready, NodeError> {
+pub(super) async fn init(
+    config: &NodeConfig,
+    layout: &Layout,
+    request: InitRequest,
+) -> Result<SetupOutcome, NodeError> {
     if let Some(from) = &request.restore {
         return super::restore::restore(config, layout, &request, from).await;
     }
-    let addresses = addresses_of(&request.listen_addr, &request.advertise_addr, &request.data_path_addr)?;
+    let addresses = parse_addresses(&request.listen_addr, &request.advertise_addr, &request.data_path_addr)?;
     if addresses.advertise.is_empty() {
         return Err(NodeError::refused(
             ErrorKind::BadArgument,
@@ -79,54 +83,61 @@ pub(super) async fn init(config: &NodeConfig, layout: &Layout, request: InitRequ
     };
     let validity = bootstrap::node_validity(request.spec.as_ref());
     let chain = ca::sign_node(&root, &key.request_pem, &caller, validity, given.clock.now())?;
-    let issued = Issued {
+    let issued = IssuedCertificate {
         node_id: caller.node_id.to_string(),
         role: NodeRole::Manager,
         chain_pem: chain.into_bytes(),
         cluster_id: caller.cluster_id.clone(),
     };
-    let this = Manager { node_id: issued.node_id.clone(), addr: addresses.advertise.clone() };
+    let this = StoredManager { node_id: issued.node_id.clone(), addr: addresses.advertise.clone() };
     let state = State::new(&issued, addresses, vec![this]);
     let transaction = bootstrap::first_objects(&caller, authority.clone(), request, description, given)?;
-    prepare(layout, |dir| {
-        let files = Files::create(dir, &authority.cert_pem, &key, &issued.chain_pem, &state)?;
-        bootstrap::save(&files.bootstrap(), &files.disk_key(), &transaction)
+    create_state_dir(layout, |dir| {
+        let files = NodeFiles::create(dir, &authority.cert_pem, &key, &issued.chain_pem, &state)?;
+        bootstrap::save(&files.bootstrap_path(), &files.disk_key(), &transaction)
     })?;
-    Ok(Ready { listener: Some(listener) })
+    Ok(SetupOutcome { listener: Some(listener) })
 }
 
 /// Obtains a certificate from one of the given managers and makes the files.
 ///
 /// # Errors
 /// If no manager answers, or one refuses. Nothing is left of it here.
-pub(super) async fn join(config: &NodeConfig, layout: &Layout, request: JoinRequest) -> Result<Ready, NodeError> {
+pub(super) async fn join(
+    config: &NodeConfig,
+    layout: &Layout,
+    request: JoinRequest,
+) -> Result<SetupOutcome, NodeError> {
     let token = JoinToken::parse(&request.token)?;
-    let given = addresses_of(&request.listen_addr, &request.advertise_addr, &request.data_path_addr)?;
+    let given = parse_addresses(&request.listen_addr, &request.advertise_addr, &request.data_path_addr)?;
     let listener = bind(&given.listen).await;
-    let application = Application {
+    let application = JoinParams {
         token: token.to_string(),
-        availability: availability(request.availability),
+        availability: parse_availability(request.availability),
         unable_to_manage: listener.as_ref().err().map(|error| crate::error::chain(error)).unwrap_or_default(),
     };
     let mut failure = None;
     for remote in &request.remote_addrs {
         // Issuing the certificate adds a node to the swarm, so do everything that can fail locally first.
-        let addresses = complete(given.clone(), remote)?;
+        let addresses = fill_default_addresses(given.clone(), remote)?;
         let key = NodeKey::generate()?;
-        match first_certificate(config, remote, &token, &key, application.clone()).await {
+        match request_first_certificate(config, remote, &token, &key, application.clone()).await {
             Ok((root, issued)) => {
                 let listener = match issued.role {
                     NodeRole::Manager => Some(listener?),
                     NodeRole::Worker => None,
                 };
                 let managers = request.remote_addrs.iter();
-                let managers = managers.map(|addr| Manager { node_id: String::new(), addr: addr.clone() }).collect();
+                let managers =
+                    managers.map(|addr| StoredManager { node_id: String::new(), addr: addr.clone() }).collect();
                 let mut state = State::new(&issued, addresses, managers);
                 if issued.role == NodeRole::Worker {
                     state.detours.clone_from(&request.remote_addrs);
                 }
-                prepare(layout, |dir| Files::create(dir, &root, &key, &issued.chain_pem, &state).map(drop))?;
-                return Ok(Ready { listener });
+                create_state_dir(layout, |dir| {
+                    NodeFiles::create(dir, &root, &key, &issued.chain_pem, &state).map(drop)
+                })?;
+                return Ok(SetupOutcome { listener });
             }
             // Another manager may be reachable, but none would judge the token differently.
             Err(error @ CaError::Unreachable { .. }) => failure = Some(error),
@@ -136,13 +147,13 @@ pub(super) async fn join(config: &NodeConfig, layout: &Layout, request: JoinRequ
     Err(failure.map_or(NodeError::Wire(WireError::NoManagers), NodeError::from))
 }
 
-async fn first_certificate(
+async fn request_first_certificate(
     config: &NodeConfig,
     remote: &str,
     token: &JoinToken,
     key: &NodeKey,
-    application: Application,
-) -> Result<(Vec<u8>, Issued), CaError> {
+    application: JoinParams,
+) -> Result<(Vec<u8>, IssuedCertificate), CaError> {
     let clock = &config.surroundings.clock;
     let root = ca::fetch_root(remote, token, config.timing, clock).await?;
     let channel = transport::channel_with(remote, config.timing, clock, transport::pinned_client(&root, clock)?)?;
@@ -152,7 +163,7 @@ async fn first_certificate(
 }
 
 /// A node that was not told its address takes the one from which it reaches the manager.
-fn complete(mut addresses: Addresses, remote: &str) -> Result<Addresses, NodeError> {
+fn fill_default_addresses(mut addresses: Addresses, remote: &str) -> Result<Addresses, NodeError> {
     let unspecified = |addr: &str| addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_unspecified());
     if addresses.advertise.is_empty() || unspecified(&addresses.advertise) {
         let target = transport::parse_address(remote, DEFAULT_PORT)?;
@@ -162,7 +173,7 @@ fn complete(mut addresses: Addresses, remote: &str) -> Result<Addresses, NodeErr
         addresses.advertise = transport::join_host_port(own, port);
     }
     if addresses.data_path.parse::<IpAddr>().map_or(true, |ip| ip.is_unspecified()) {
-        addresses.data_path = host(&addresses.advertise);
+        addresses.data_path = ip_of_socket_addr(&addresses.advertise);
         check_data_path(&addresses.data_path)?;
     }
     Ok(addresses)
@@ -172,7 +183,7 @@ fn complete(mut addresses: Addresses, remote: &str) -> Result<Addresses, NodeErr
 ///
 /// # Errors
 /// If one of them is no address, or cannot be used for what it is meant for.
-pub(super) fn addresses_of(listen: &str, advertise: &str, data_path: &str) -> Result<Addresses, NodeError> {
+pub(super) fn parse_addresses(listen: &str, advertise: &str, data_path: &str) -> Result<Addresses, NodeError> {
     let mut listen = transport::parse_address(if listen.is_empty() { "0.0.0.0" } else { listen }, DEFAULT_PORT)?;
     let advertise = match advertise {
         "" if listen.ip().is_unspecified() => String::new(),
@@ -184,7 +195,7 @@ pub(super) fn addresses_of(listen: &str, advertise: &str, data_path: &str) -> Re
         listen.set_ip(Ipv6Addr::UNSPECIFIED.into());
     }
     let data_path = match data_path {
-        "" => host(&advertise),
+        "" => ip_of_socket_addr(&advertise),
         text => transport::parse_address(text, DEFAULT_PORT)?.ip().to_string(),
     };
     check_data_path(&data_path)?;
@@ -202,7 +213,7 @@ fn check_data_path(addr: &str) -> Result<(), NodeError> {
     }
 }
 
-fn host(addr: &str) -> String {
+fn ip_of_socket_addr(addr: &str) -> String {
     addr.parse::<SocketAddr>().map(|addr| addr.ip().to_string()).unwrap_or_default()
 }
 
@@ -219,10 +230,13 @@ pub(super) async fn bind(listen: &str) -> Result<TcpListener, NodeError> {
 ///
 /// # Errors
 /// If `write` or the rename fails. No partial state remains.
-pub(super) fn prepare(layout: &Layout, write: impl FnOnce(PathBuf) -> Result<(), NodeError>) -> Result<(), NodeError> {
-    let dir = layout.preparing();
+pub(super) fn create_state_dir(
+    layout: &Layout,
+    write: impl FnOnce(PathBuf) -> Result<(), NodeError>,
+) -> Result<(), NodeError> {
+    let dir = layout.staging_dir();
     remove_dir(&dir)?;
-    make_dir(&dir)?;
+    create_private_dir(&dir)?;
     let written = write(dir.clone()).and_then(|()| layout.commit());
     if written.is_err() {
         remove_dir(&dir)?;
@@ -245,20 +259,20 @@ mod tests {
 
     #[test]
     fn addresses_are_completed_from_each_other() {
-        let made = addresses_of("", "10.0.0.1", "").unwrap();
+        let made = parse_addresses("", "10.0.0.1", "").unwrap();
         assert_eq!((made.listen.as_str(), made.advertise.as_str()), ("0.0.0.0:2377", "10.0.0.1:2377"));
         assert_eq!(made.data_path, "10.0.0.1");
-        let made = addresses_of("127.0.0.1:99", "", "10.0.0.2").unwrap();
+        let made = parse_addresses("127.0.0.1:99", "", "10.0.0.2").unwrap();
         assert_eq!((made.advertise.as_str(), made.data_path.as_str()), ("127.0.0.1:99", "10.0.0.2"));
-        assert_eq!(addresses_of("", "", "").unwrap().advertise, "");
-        assert!(addresses_of("", "no-such-name", "").is_err());
-        assert!(addresses_of("", "fd00::1", "").unwrap_err().to_string().contains("--data-path-addr"));
-        assert_eq!(addresses_of("", "fd00::1", "10.0.0.2").unwrap().data_path, "10.0.0.2");
+        assert_eq!(parse_addresses("", "", "").unwrap().advertise, "");
+        assert!(parse_addresses("", "no-such-name", "").is_err());
+        assert!(parse_addresses("", "fd00::1", "").unwrap_err().to_string().contains("--data-path-addr"));
+        assert_eq!(parse_addresses("", "fd00::1", "10.0.0.2").unwrap().data_path, "10.0.0.2");
     }
 
     #[test]
     fn a_manager_listens_at_the_ipv6_address_that_it_advertises() {
-        let listen = |asked| addresses_of(asked, "fd00::1", "10.0.0.2").unwrap().listen;
+        let listen = |asked| parse_addresses(asked, "fd00::1", "10.0.0.2").unwrap().listen;
         assert_eq!(listen("0.0.0.0:99"), "[::]:99");
         assert_eq!(listen("10.0.0.2"), "10.0.0.2:2377");
     }

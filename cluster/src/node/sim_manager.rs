@@ -9,12 +9,12 @@ use tower::Service;
 
 use super::NodeError;
 use super::bootstrap;
-use super::manager::{Manager, Membership, Parts};
-use super::setup::addresses_of;
-use super::state::{Files, Manager as KnownManager, State};
+use super::manager::{Manager, ManagerDeps, Membership};
+use super::setup::parse_addresses;
+use super::state::{NodeFiles, State, StoredManager as KnownManager};
 use crate::api::{ClusterSpec, InitRequest};
-use crate::ca::{self, Issued, NODE_VALIDITY, NodeKey, Outside, RootKey};
-use crate::env::Surroundings;
+use crate::ca::{self, ExternalCaClient, IssuedCertificate, NODE_VALIDITY, NodeKey, RootKey};
+use crate::env::AgentEnv;
 use crate::executor::Executor;
 use crate::model::{Node, NodeAvailability, NodeDescription};
 use crate::raft::{FileSystem, RaftNode};
@@ -24,14 +24,14 @@ use crate::transport::{Caller, Managers, Peer, Peers, Tls};
 
 /// What a manager finds on its machine whenever it is started.
 #[derive(Clone)]
-pub(crate) struct Machine {
-    /// For the files that [`found`] has written.
+pub(crate) struct SimManagerHost {
+    /// For the files that [`bootstrap_managers`] has written.
     pub dir: PathBuf,
     /// For raft's.
     pub disk: Arc<dyn FileSystem>,
     pub peers: Arc<Peers>,
     pub executor: Arc<dyn Executor>,
-    pub surroundings: Surroundings,
+    pub surroundings: AgentEnv,
     /// Entries between two snapshots.
     pub snapshot_interval: u64,
 }
@@ -40,10 +40,10 @@ pub(crate) struct Machine {
 ///
 /// # Errors
 /// If a certificate cannot be made, or a file not be written.
-pub(crate) fn found(
+pub(crate) fn bootstrap_managers(
     managers: &[(PathBuf, Caller)],
     spec: ClusterSpec,
-    surroundings: &Surroundings,
+    surroundings: &AgentEnv,
 ) -> Result<(), NodeError> {
     let now = surroundings.clock.now();
     let authority = ca::new_authority(now)?;
@@ -56,9 +56,9 @@ pub(crate) fn found(
         let key = NodeKey::generate()?;
         let chain_pem = ca::sign_node(&root, &key.request_pem, caller, NODE_VALIDITY, now)?.into_bytes();
         let (node_id, cluster_id) = (caller.node_id.to_string(), caller.cluster_id.clone());
-        let issued = Issued { node_id, role: caller.role, chain_pem, cluster_id };
-        let state = State::new(&issued, addresses_of("", &addr(caller), "")?, known.clone());
-        let files = Files::create(dir.clone(), &authority.cert_pem, &key, &issued.chain_pem, &state)?;
+        let issued = IssuedCertificate { node_id, role: caller.role, chain_pem, cluster_id };
+        let state = State::new(&issued, parse_addresses("", &addr(caller), "")?, known.clone());
+        let files = NodeFiles::create(dir.clone(), &authority.cert_pem, &key, &issued.chain_pem, &state)?;
         if number == 0 {
             let request = InitRequest { spec: Some(spec.clone()), ..InitRequest::default() };
             let description = NodeDescription::default();
@@ -69,7 +69,7 @@ pub(crate) fn found(
             let node =
                 |caller| Node { description: description.clone(), ..ca::new_node(caller, NodeAvailability::Active) };
             first.actions.extend(others.map(|(_, it)| create(node(it))));
-            bootstrap::save(&files.bootstrap(), &files.disk_key(), &first)?;
+            bootstrap::save(&files.bootstrap_path(), &files.disk_key(), &first)?;
         }
     }
     Ok(())
@@ -77,21 +77,21 @@ pub(crate) fn found(
 
 /// A running simulated manager. Clones refer to the same one.
 #[derive(Clone)]
-pub(crate) struct Lone(Arc<Manager>);
+pub(crate) struct SimManager(Arc<Manager>);
 
-impl Lone {
+impl SimManager {
     /// Starts it on its machine.
     ///
     /// # Errors
     /// If its files cannot be used.
-    pub(crate) async fn start(machine: Machine) -> Result<Self, NodeError> {
-        let Machine { dir, disk, peers, executor, surroundings, snapshot_interval } = machine;
-        let (files, clock, timing) = (Files::open(dir, None)?, surroundings.clock.clone(), Timing::default());
+    pub(crate) async fn start(machine: SimManagerHost) -> Result<Self, NodeError> {
+        let SimManagerHost { dir, disk, peers, executor, surroundings, snapshot_interval } = machine;
+        let (files, clock, timing) = (NodeFiles::open(dir, None)?, surroundings.clock.clone(), Timing::default());
         let state = files.load_state()?;
-        let parts = Parts {
+        let parts = ManagerDeps {
             tls: Arc::new(Tls::new(files.credentials(&clock)?)),
             managers: Arc::new(Managers::new(peers.clone(), &state.node_id, state.peers(), timing, clock.clone())),
-            outside: Outside { tls: None, machine: executor, timing, clock },
+            outside: ExternalCaClient { tls: None, machine: executor, timing, clock },
             files,
             state,
             peers,
@@ -111,15 +111,15 @@ impl Lone {
 
     /// Whether it was removed from Raft while it was away, and has to join as a new member. `node` is the leader's record of it.
     pub(crate) async fn was_removed(&self, node: &Node) -> bool {
-        self.0.confirm(node.manager_status.as_ref()).await;
+        self.0.verify_membership(node.manager_status.as_ref()).await;
         *self.0.membership().borrow() == Membership::Removed
     }
 
     /// Handles a request as if the client had presented the certificate of `caller`.
-    pub(crate) async fn answer(&self, mut request: Request<Body>, caller: Caller) -> Response<Body> {
+    pub(crate) async fn handle_request(&self, mut request: Request<Body>, caller: Caller) -> Response<Body> {
         let addr = caller.addr;
         request.extensions_mut().insert(Peer { caller: Some(caller), addr, ..Peer::default() });
-        match self.0.gate().call(request).await {
+        match self.0.leader_proxy().call(request).await {
             Ok(response) => response,
             Err(never) => match never {},
         }

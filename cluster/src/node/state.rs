@@ -10,9 +10,9 @@ use skep_common::files;
 
 use super::NodeError;
 use super::keys::Keys;
-use super::layout::{context, make_dir, remove_dir, write_private};
+use super::layout::{create_private_dir, file_error, remove_dir, write_private};
 use crate::api::ManagerPeer;
-use crate::ca::{Issued, NodeKey, UnlockKey};
+use crate::ca::{IssuedCertificate, NodeKey, UnlockKey};
 use crate::env::Clock;
 use crate::model::NodeAvailability;
 use crate::raft::DiskKey;
@@ -34,10 +34,10 @@ pub(super) struct State {
     /// Address (no port) to which the others send VXLAN.
     pub data_path_addr: String,
     /// HOST:PORT and node id of the managers known last.
-    pub managers: Vec<Manager>,
+    pub managers: Vec<StoredManager>,
     /// Which of these addresses were assigned to the host itself. If it loses one of those, a replacement is detected.
     #[serde(default)]
-    pub own: Own,
+    pub own: LocalAddressFlags,
     /// Other source addresses that the host used while it had these, latest first. None of them replaces a lost
     /// address.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -52,21 +52,25 @@ pub(super) struct State {
 
 /// Earlier releases did not store this: an address counts as user-supplied until it is found on the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(super) struct Own {
+pub(super) struct LocalAddressFlags {
     pub advertise: bool,
     pub data_path: bool,
 }
 
 /// A manager as it was known last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Manager {
+pub(super) struct StoredManager {
     #[serde(default)]
     pub node_id: String,
     pub addr: String,
 }
 
 impl State {
-    pub(super) fn new(issued: &Issued, addresses: super::setup::Addresses, managers: Vec<Manager>) -> Self {
+    pub(super) fn new(
+        issued: &IssuedCertificate,
+        addresses: super::setup::Addresses,
+        managers: Vec<StoredManager>,
+    ) -> Self {
         Self {
             version: VERSION,
             node_id: issued.node_id.clone(),
@@ -75,7 +79,7 @@ impl State {
             advertise_addr: addresses.advertise,
             data_path_addr: addresses.data_path,
             managers,
-            own: Own::default(),
+            own: LocalAddressFlags::default(),
             beside: Vec::new(),
             detours: Vec::new(),
             has_moved: false,
@@ -83,7 +87,7 @@ impl State {
     }
 
     /// Takes other addresses, also in the list of managers if this node is one.
-    pub(super) fn take_addresses(&mut self, addresses: super::setup::Addresses) {
+    pub(super) fn set_addresses(&mut self, addresses: super::setup::Addresses) {
         for manager in &mut self.managers {
             if manager.node_id == self.node_id || manager.addr == self.advertise_addr {
                 self.has_moved |= manager.addr != addresses.advertise;
@@ -93,7 +97,7 @@ impl State {
         self.listen_addr = addresses.listen;
         self.advertise_addr = addresses.advertise;
         self.data_path_addr = addresses.data_path;
-        self.own = Own::default();
+        self.own = LocalAddressFlags::default();
         self.beside.clear();
     }
 
@@ -103,19 +107,19 @@ impl State {
 }
 
 /// How a sealed `node.pem` begins.
-const SEALED: &[u8] = b"skep sealed 1\n";
+const ENCRYPTED_PEM_MAGIC: &[u8] = b"skep sealed 1\n";
 const CERTIFICATE_CONTEXT: &[u8] = b"node.pem 1";
 
 /// The directory with these files, and the keys of those that are sealed. Clones share them.
 #[derive(Debug, Clone)]
-pub(super) struct Files {
+pub(super) struct NodeFiles {
     dir: PathBuf,
     keys: Arc<Keys>,
     /// Held while `node.pem` is replaced.
     replacing: Arc<Mutex<()>>,
 }
 
-impl Files {
+impl NodeFiles {
     /// Those of a node that is in a swarm.
     ///
     /// # Errors
@@ -146,10 +150,10 @@ impl Files {
         chain_pem: &[u8],
         state: &State,
     ) -> Result<Self, NodeError> {
-        make_dir(&dir.join("certificates"))?;
+        create_private_dir(&dir.join("certificates"))?;
         let keys = Keys::create(dir.join("certificates/raft.key"))?;
         let files = Self { dir, keys: Arc::new(keys), replacing: Arc::default() };
-        write_private(&files.certificate("root-ca.crt"), root_pem)?;
+        write_private(&files.certificate_path("root-ca.crt"), root_pem)?;
         files.save_certificate(key, chain_pem)?;
         files.save_state(state)?;
         Ok(files)
@@ -168,55 +172,55 @@ impl Files {
         self.dir.join("worker")
     }
 
-    pub(super) fn bootstrap(&self) -> PathBuf {
+    pub(super) fn bootstrap_path(&self) -> PathBuf {
         self.dir.join("bootstrap")
     }
 
     /// Replaces the Raft files with the first transaction of a new log, which `save` writes. After a crash at any
-    /// point, [`Files::settle`] leaves either the old files or the new one.
+    /// point, [`NodeFiles::recover_raft_reset`] leaves either the old files or the new one.
     ///
     /// # Errors
     /// If a file cannot be written or renamed.
-    pub(super) fn begin_anew(&self, save: impl FnOnce(&Path) -> Result<(), NodeError>) -> Result<(), NodeError> {
-        self.settle()?;
-        let (raft, new) = (self.raft_dir(), self.unsettled());
+    pub(super) fn reset_raft_log(&self, save: impl FnOnce(&Path) -> Result<(), NodeError>) -> Result<(), NodeError> {
+        self.recover_raft_reset()?;
+        let (raft, new) = (self.raft_dir(), self.pending_bootstrap_path());
         save(&new)?;
         if raft.exists() {
-            std::fs::rename(&raft, self.old_raft_dir()).map_err(context("rename", &raft))?;
+            std::fs::rename(&raft, self.old_raft_dir()).map_err(file_error("rename", &raft))?;
             files::sync_directory(&self.dir)?;
         }
         // From here on the new log counts.
-        std::fs::rename(&new, self.bootstrap()).map_err(context("rename", &new))?;
+        std::fs::rename(&new, self.bootstrap_path()).map_err(file_error("rename", &new))?;
         files::sync_directory(&self.dir)?;
-        self.settle()
+        self.recover_raft_reset()
     }
 
-    /// Completes or undoes an interrupted [`Files::begin_anew`].
+    /// Completes or undoes an interrupted [`NodeFiles::reset_raft_log`].
     ///
     /// # Errors
     /// If a file cannot be renamed or removed.
-    pub(super) fn settle(&self) -> Result<(), NodeError> {
-        let (old, new) = (self.old_raft_dir(), self.unsettled());
+    pub(super) fn recover_raft_reset(&self) -> Result<(), NodeError> {
+        let (old, new) = (self.old_raft_dir(), self.pending_bootstrap_path());
         if !new.exists() {
             return remove_dir(&old);
         }
         if old.exists() {
-            std::fs::rename(&old, self.raft_dir()).map_err(context("rename", &old))?;
+            std::fs::rename(&old, self.raft_dir()).map_err(file_error("rename", &old))?;
             files::sync_directory(&self.dir)?;
         }
-        std::fs::remove_file(&new).map_err(context("remove", &new))
+        std::fs::remove_file(&new).map_err(file_error("remove", &new))
     }
 
     fn old_raft_dir(&self) -> PathBuf {
         self.dir.join("raft.old")
     }
 
-    /// The path of [`Files::bootstrap`] before it takes effect.
-    fn unsettled(&self) -> PathBuf {
+    /// The path of [`NodeFiles::bootstrap_path`] before it takes effect.
+    fn pending_bootstrap_path(&self) -> PathBuf {
         self.dir.join("bootstrap.new")
     }
 
-    fn certificate(&self, name: &str) -> PathBuf {
+    fn certificate_path(&self, name: &str) -> PathBuf {
         self.dir.join("certificates").join(name)
     }
 
@@ -224,7 +228,7 @@ impl Files {
     /// If the file cannot be read, or is damaged.
     pub(super) fn load_state(&self) -> Result<State, NodeError> {
         let path = self.dir.join("state.json");
-        let text = std::fs::read(&path).map_err(context("read", &path))?;
+        let text = std::fs::read(&path).map_err(file_error("read", &path))?;
         let damaged = |reason: String| NodeError::Damaged { path: path.clone(), reason };
         let state: State = serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
         if state.version > VERSION {
@@ -257,37 +261,37 @@ impl Files {
     ///
     /// # Errors
     /// If the file cannot be read or written.
-    pub(super) fn reseal_certificate(&self) -> Result<(), NodeError> {
+    pub(super) fn reencrypt_certificate(&self) -> Result<(), NodeError> {
         let _one_at_a_time = self.replacing.lock().unwrap_or_else(PoisonError::into_inner);
         self.write_certificate(self.node_pem()?)
     }
 
     fn write_certificate(&self, pem: Vec<u8>) -> Result<(), NodeError> {
-        let path = self.certificate("node.pem");
+        let path = self.certificate_path("node.pem");
         if !self.keys.are_locked() || is_worker(&pem) {
             return write_private(&path, &pem);
         }
-        let sealed = self.keys.disk().seal(CERTIFICATE_CONTEXT, pem);
+        let sealed = self.keys.disk().encrypt(CERTIFICATE_CONTEXT, pem);
         let sealed = sealed.map_err(|error| NodeError::Damaged { path: path.clone(), reason: error.to_string() })?;
-        write_private(&path, &[SEALED, &sealed].concat())
+        write_private(&path, &[ENCRYPTED_PEM_MAGIC, &sealed].concat())
     }
 
     /// Whether nothing is left to be done for a change of the lock.
     ///
     /// # Errors
     /// If the certificate cannot be read.
-    pub(super) fn is_settled(&self) -> Result<bool, NodeError> {
-        let path = self.certificate("node.pem");
-        let written = std::fs::read(&path).map_err(context("read", &path))?;
-        let is_as_wanted = written.starts_with(SEALED) == self.keys.are_locked() || is_worker(&written);
-        Ok(is_as_wanted && !self.keys.disk().has_older())
+    pub(super) fn is_autolock_applied(&self) -> Result<bool, NodeError> {
+        let path = self.certificate_path("node.pem");
+        let written = std::fs::read(&path).map_err(file_error("read", &path))?;
+        let is_as_wanted = written.starts_with(ENCRYPTED_PEM_MAGIC) == self.keys.are_locked() || is_worker(&written);
+        Ok(is_as_wanted && !self.keys.disk().has_older_keys())
     }
 
     /// # Errors
     /// If the file cannot be read.
     pub(super) fn root_pem(&self) -> Result<Vec<u8>, NodeError> {
-        let path = self.certificate("root-ca.crt");
-        std::fs::read(&path).map_err(context("read", &path))
+        let path = self.certificate_path("root-ca.crt");
+        std::fs::read(&path).map_err(file_error("read", &path))
     }
 
     /// Other roots that this node is to trust.
@@ -295,7 +299,7 @@ impl Files {
     /// # Errors
     /// If the file cannot be written.
     pub(super) fn save_root(&self, root_pem: &[u8]) -> Result<(), NodeError> {
-        write_private(&self.certificate("root-ca.crt"), root_pem)
+        write_private(&self.certificate_path("root-ca.crt"), root_pem)
     }
 
     /// The chain with its key, PEM.
@@ -303,11 +307,11 @@ impl Files {
     /// # Errors
     /// If the file cannot be read.
     pub(super) fn node_pem(&self) -> Result<Vec<u8>, NodeError> {
-        let path = self.certificate("node.pem");
-        let written = std::fs::read(&path).map_err(context("read", &path))?;
-        match written.strip_prefix(SEALED) {
+        let path = self.certificate_path("node.pem");
+        let written = std::fs::read(&path).map_err(file_error("read", &path))?;
+        match written.strip_prefix(ENCRYPTED_PEM_MAGIC) {
             Some(sealed) => {
-                let opened = self.keys.disk().open(CERTIFICATE_CONTEXT, sealed);
+                let opened = self.keys.disk().decrypt(CERTIFICATE_CONTEXT, sealed);
                 opened.map_err(|error| NodeError::Damaged { path, reason: error.to_string() })
             }
             None => Ok(written),
@@ -319,7 +323,7 @@ impl Files {
     pub(super) fn credentials(&self, clock: &Arc<dyn Clock>) -> Result<Credentials, NodeError> {
         let node = self.node_pem()?;
         Credentials::from_pem(&self.root_pem()?, &node, &node, clock).map_err(|error| NodeError::Damaged {
-            path: self.certificate("node.pem"),
+            path: self.certificate_path("node.pem"),
             reason: format!("{} (or root-ca.crt in the same directory is damaged)", crate::error::chain(&error)),
         })
     }
@@ -337,7 +341,7 @@ fn is_worker(pem: &[u8]) -> bool {
 }
 
 /// What to ask for at the first certificate.
-pub(super) fn availability(value: i32) -> NodeAvailability {
+pub(super) fn parse_availability(value: i32) -> NodeAvailability {
     NodeAvailability::try_from(value).unwrap_or_default()
 }
 
@@ -351,7 +355,7 @@ mod tests {
         for steps in 0..=4 {
             let (directory, beside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
             let keys = Arc::new(Keys::create(beside.path().join("raft.key")).unwrap());
-            let files = Files { dir: directory.path().to_owned(), keys, replacing: Arc::default() };
+            let files = NodeFiles { dir: directory.path().to_owned(), keys, replacing: Arc::default() };
             std::fs::create_dir(files.raft_dir()).unwrap();
             std::fs::write(files.raft_dir().join("log"), "old").unwrap();
             let step = |number, work: &dyn Fn() -> std::io::Result<()>| {
@@ -359,15 +363,15 @@ mod tests {
                     work().unwrap();
                 }
             };
-            step(1, &|| std::fs::write(files.unsettled(), "new"));
+            step(1, &|| std::fs::write(files.pending_bootstrap_path(), "new"));
             step(2, &|| std::fs::rename(files.raft_dir(), files.old_raft_dir()));
-            step(3, &|| std::fs::rename(files.unsettled(), files.bootstrap()));
+            step(3, &|| std::fs::rename(files.pending_bootstrap_path(), files.bootstrap_path()));
             step(4, &|| std::fs::remove_file(files.old_raft_dir().join("log")));
-            files.settle().unwrap();
-            let (log, first) = (files.raft_dir().join("log").exists(), files.bootstrap().exists());
+            files.recover_raft_reset().unwrap();
+            let (log, first) = (files.raft_dir().join("log").exists(), files.bootstrap_path().exists());
             assert_eq!((log, first), (steps < 3, steps >= 3), "killed after step {steps}");
-            files.begin_anew(|path| write_private(path, b"newer")).unwrap();
-            assert_eq!(std::fs::read(files.bootstrap()).unwrap(), b"newer");
+            files.reset_raft_log(|path| write_private(path, b"newer")).unwrap();
+            assert_eq!(std::fs::read(files.bootstrap_path()).unwrap(), b"newer");
             assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1, "nothing else is left");
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::model::{Free, NodeId, ServiceId, Task, TaskId};
+use crate::model::{FreeResources, NodeId, ServiceId, Task, TaskId};
 use crate::store::View;
 
 /// The tasks over capacity, by node.
@@ -17,15 +17,15 @@ impl OverCapacity {
     }
 
     /// Rechecks these nodes (`None`: all), and returns the services whose tasks went over capacity or fit again.
-    pub(super) fn follow(&mut self, view: &View, nodes: Option<&BTreeSet<NodeId>>) -> BTreeSet<ServiceId> {
+    pub(super) fn refresh(&mut self, view: &View, nodes: Option<&BTreeSet<NodeId>>) -> BTreeSet<ServiceId> {
         let Some(nodes) = nodes else {
-            let tasks = view.nodes().keys().map(|node| (node.clone(), of_node(view, node)));
+            let tasks = view.nodes().keys().map(|node| (node.clone(), tasks_over_capacity(view, node)));
             self.0 = tasks.filter(|(_, tasks)| !tasks.is_empty()).collect();
             return BTreeSet::new();
         };
         let mut services = BTreeSet::new();
         for node in nodes {
-            let now = of_node(view, node);
+            let now = tasks_over_capacity(view, node);
             let before = if now.is_empty() { self.0.remove(node) } else { self.0.insert(node.clone(), now.clone()) };
             let before = before.unwrap_or_default();
             let is_other = |(task, _): &(&TaskId, &ServiceId)| before.contains_key(*task) != now.contains_key(*task);
@@ -36,14 +36,14 @@ impl OverCapacity {
 }
 
 /// The oldest stay. A global task that waits for its node takes nothing of it yet.
-fn of_node(view: &View, node: &NodeId) -> BTreeMap<TaskId, ServiceId> {
+fn tasks_over_capacity(view: &View, node: &NodeId) -> BTreeMap<TaskId, ServiceId> {
     let mut evicted = BTreeMap::new();
     let Some(total) = view.nodes().get(node).and_then(|node| node.resources()) else { return evicted };
     let tasks = || view.tasks_of_node(node).filter(|t| t.is_wanted() && t.is_on_its_node());
-    let mut free = Free::all_of(total);
+    let mut free = FreeResources::from_total(total);
     let mut fits = |task: &Arc<Task>| {
-        let fits = free.has_for(task);
-        free.take(task);
+        let fits = free.has_room_for(task);
+        free.reserve(task);
         fits
     };
     if tasks().all(&mut fits) {
@@ -51,10 +51,10 @@ fn of_node(view: &View, node: &NodeId) -> BTreeMap<TaskId, ServiceId> {
     }
     let mut tasks: Vec<_> = tasks().collect();
     tasks.sort_by(|a, b| a.age().cmp(&b.age()));
-    let mut free = Free::all_of(total);
+    let mut free = FreeResources::from_total(total);
     for task in tasks {
-        if free.has_for(task) {
-            free.take(task);
+        if free.has_room_for(task) {
+            free.reserve(task);
         } else {
             evicted.insert(task.id.clone(), task.service_id.clone());
         }

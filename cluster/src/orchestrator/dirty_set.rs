@@ -10,7 +10,7 @@ use crate::store::{ServiceGroup, View};
 
 /// Tracks when each service must be reconciled again.
 #[derive(Debug, Default)]
-pub(super) struct Attention {
+pub(super) struct DirtySet {
     /// Services with proposed changes. The next pass shows whether they were committed.
     open: BTreeSet<ServiceId>,
     /// When it is time, nanoseconds since the epoch.
@@ -18,9 +18,9 @@ pub(super) struct Attention {
     by_time: BTreeSet<(i64, ServiceId)>,
 }
 
-impl Attention {
+impl DirtySet {
     /// The services to reconcile now, including those in `changed` (`None`: all services).
-    pub(super) fn due(
+    pub(super) fn take_due(
         &mut self,
         view: &View,
         now_ns: i64,
@@ -28,7 +28,7 @@ impl Attention {
     ) -> BTreeSet<ServiceId> {
         let Some(mut due) = changed else {
             *self = Self::default();
-            return view.services().keys().chain(view.services_of_tasks()).cloned().collect();
+            return view.services().keys().chain(view.service_ids_with_tasks()).cloned().collect();
         };
         due.append(&mut self.open);
         due.extend(self.by_time.iter().take_while(|(at, _)| *at <= now_ns).map(|(_, id)| id.clone()));
@@ -41,7 +41,7 @@ impl Attention {
     }
 
     /// Records the result of reconciling a service.
-    pub(super) fn looked(&mut self, id: ServiceId, found: &Decision) {
+    pub(super) fn record_decision(&mut self, id: ServiceId, found: &Decision) {
         if let Some(at) = found.wake_at {
             self.by_time.insert((at, id.clone()));
             self.due_ns.insert(id.clone(), at);
@@ -52,20 +52,20 @@ impl Attention {
     }
 
     /// When it is time for the next, nanoseconds since the epoch.
-    pub(super) fn next_ns(&self) -> Option<i64> {
+    pub(super) fn next_due_ns(&self) -> Option<i64> {
         self.by_time.first().map(|(at, _)| *at)
     }
 }
 
 /// The services that changes to these nodes affect: those with tasks or volumes there, global services, and those
 /// waiting for somewhere to move off a drained node.
-pub(super) fn touched_by_nodes(view: &View, altered: &BTreeSet<NodeId>) -> BTreeSet<ServiceId> {
+pub(super) fn services_affected_by_nodes(view: &View, altered: &BTreeSet<NodeId>) -> BTreeSet<ServiceId> {
     if altered.is_empty() {
         return BTreeSet::new();
     }
     let is_drained = |availability| availability == NodeAvailability::Drain;
     let drained = view.nodes().values().filter(|node| is_drained(node.spec.availability)).map(|node| &node.id);
-    let mut services = with_tasks_on(view, altered.iter().chain(drained));
+    let mut services = services_with_tasks_on(view, altered.iter().chain(drained));
     let is_everywhere = |service: &Service| matches!(service.spec.mode, Mode::Global | Mode::GlobalJob);
     let is_altered = |node: &String| altered.contains(node.as_str()) || view.rejoined_as(node).is_some();
     let has_volumes = |service: &Service| service.volume_nodes.values().any(is_altered);
@@ -75,7 +75,7 @@ pub(super) fn touched_by_nodes(view: &View, altered: &BTreeSet<NodeId>) -> BTree
 }
 
 /// The services that depend on one of these. A removed service's name is unknown, so it matches every dependency.
-pub(super) fn that_come_after(view: &View, services: &BTreeSet<ServiceId>) -> BTreeSet<ServiceId> {
+pub(super) fn dependent_services(view: &View, services: &BTreeSet<ServiceId>) -> BTreeSet<ServiceId> {
     let is_named =
         |name: &str| services.iter().any(|id| view.services().get(id).is_none_or(|service| service.name() == name));
     let comes_after = |service: &&Arc<Service>| service.spec.after.iter().any(|before| is_named(&before.service));
@@ -83,7 +83,7 @@ pub(super) fn that_come_after(view: &View, services: &BTreeSet<ServiceId>) -> BT
 }
 
 /// The services that have tasks on these nodes.
-pub(super) fn with_tasks_on<'a>(view: &View, nodes: impl Iterator<Item = &'a NodeId>) -> BTreeSet<ServiceId> {
+pub(super) fn services_with_tasks_on<'a>(view: &View, nodes: impl Iterator<Item = &'a NodeId>) -> BTreeSet<ServiceId> {
     nodes.flat_map(|node| view.tasks_of_node(node)).map(|task| task.service_id.clone()).collect()
 }
 
@@ -107,16 +107,16 @@ mod tests {
     #[test]
     fn a_quiet_service_is_looked_at_when_it_changes_or_its_time_has_come() {
         let services = ["a", "b", "c"].map(|id| create(Service { id: id.into(), ..Service::default() }));
-        let (view, mut attention) = (view(services.to_vec()), Attention::default());
-        assert_eq!(attention.due(&view, 1, None), set(&["a", "b", "c"]));
-        attention.looked("a".into(), &Decision { wake_at: Some(7), ..Decision::default() });
-        attention.looked("b".into(), &Decision::default());
-        attention.looked("c".into(), &Decision { changes: vec![Vec::new()], ..Decision::default() });
-        assert_eq!(attention.next_ns(), Some(7));
-        assert_eq!(attention.due(&view, 2, Some(set(&[]))), set(&["c"]), "it had something to do");
-        assert_eq!(attention.due(&view, 6, Some(set(&["b"]))), set(&["b"]));
-        assert_eq!(attention.due(&view, 7, Some(set(&[]))), set(&["a"]));
-        assert_eq!((attention.due(&view, 8, Some(set(&[]))), attention.next_ns()), (set(&[]), None));
+        let (view, mut attention) = (view(services.to_vec()), DirtySet::default());
+        assert_eq!(attention.take_due(&view, 1, None), set(&["a", "b", "c"]));
+        attention.record_decision("a".into(), &Decision { wake_at: Some(7), ..Decision::default() });
+        attention.record_decision("b".into(), &Decision::default());
+        attention.record_decision("c".into(), &Decision { changes: vec![Vec::new()], ..Decision::default() });
+        assert_eq!(attention.next_due_ns(), Some(7));
+        assert_eq!(attention.take_due(&view, 2, Some(set(&[]))), set(&["c"]), "it had something to do");
+        assert_eq!(attention.take_due(&view, 6, Some(set(&["b"]))), set(&["b"]));
+        assert_eq!(attention.take_due(&view, 7, Some(set(&[]))), set(&["a"]));
+        assert_eq!((attention.take_due(&view, 8, Some(set(&[]))), attention.next_due_ns()), (set(&[]), None));
     }
 
     #[test]
@@ -128,9 +128,9 @@ mod tests {
             create(service)
         };
         let view = view(vec![service("a", ""), service("b", "a-name"), service("c", "b-name")]);
-        assert_eq!(that_come_after(&view, &set(&["a"])), set(&["b"]));
-        assert_eq!(that_come_after(&view, &set(&["c"])), set(&[]));
-        assert_eq!(that_come_after(&view, &set(&["gone"])), set(&["a", "b", "c"]));
+        assert_eq!(dependent_services(&view, &set(&["a"])), set(&["b"]));
+        assert_eq!(dependent_services(&view, &set(&["c"])), set(&[]));
+        assert_eq!(dependent_services(&view, &set(&["gone"])), set(&["a", "b", "c"]));
     }
 
     #[test]
@@ -154,7 +154,7 @@ mod tests {
             task("leaving", "drained"),
         ]);
         let altered = BTreeSet::from(["new".into()]);
-        assert_eq!(touched_by_nodes(&view, &altered), set(&["everywhere", "leaving", "there"]));
-        assert_eq!(touched_by_nodes(&view, &BTreeSet::new()), set(&[]));
+        assert_eq!(services_affected_by_nodes(&view, &altered), set(&["everywhere", "leaving", "there"]));
+        assert_eq!(services_affected_by_nodes(&view, &BTreeSet::new()), set(&[]));
     }
 }

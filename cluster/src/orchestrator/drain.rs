@@ -4,7 +4,7 @@
 //! happened to the others. A task that finds no capacity elsewhere, or must not run twice, counts as unavailable. A
 //! task that is allowed on no other node is stopped, unless none may be unavailable.
 
-use super::restart::{must_move, replacement, wants_restart};
+use super::restart::{eviction_reason, new_replacement_task, wants_restart};
 use super::slots::Slot;
 use super::task::create;
 use super::{Context, shut_down};
@@ -17,10 +17,11 @@ use crate::store::update;
 const MAX_UNAVAILABLE_DEFAULT: u64 = 1;
 
 /// Why a task stays for good.
-const HELD: &str = "stays on its drained node: it may not run twice, and with --max-unavailable 0 not be missing";
-const UNRELIEVED: &str =
+const STAYS_NO_OVERLAP: &str =
+    "stays on its drained node: it may not run twice, and with --max-unavailable 0 not be missing";
+const STAYS_REPLACEMENTS_FAILED: &str =
     "stays on its drained node: those that were to follow it have failed; `service update --force` tries again";
-const CRAMPED: &str = "stays on its drained node: the next task has no address, and no more may be missing; free \
+const STAYS_NO_ADDRESS: &str = "stays on its drained node: the next task has no address, and no more may be missing; free \
                        addresses, or raise --max-unavailable";
 
 fn is_drained(node: &Node) -> bool {
@@ -28,12 +29,13 @@ fn is_drained(node: &Node) -> bool {
 }
 
 /// Whether the task runs on a node that is being drained, and is to run on elsewhere.
-pub(super) fn is_leaving(context: &Context<'_>, task: &Task) -> bool {
+pub(super) fn is_draining(context: &Context<'_>, task: &Task) -> bool {
     let nodes = context.view.nodes();
     let is_there = || nodes.get(&task.node_id).is_some_and(|node| !node.is_down() && is_drained(node));
     let service = || context.view.services().get(&task.service_id);
     let may_be_elsewhere = || {
-        service().is_none_or(|service| service.volume_node(task.slot).is_none()) && is_admitted_elsewhere(context, task)
+        service().is_none_or(|service| service.volume_node(task.slot).is_none())
+            && constraints_allow_other_node(context, task)
     };
     let may_not_be_missing = || service().is_some_and(|service| max_unavailable(service) == 0);
     // Job tasks run only once, so they are not moved.
@@ -41,7 +43,7 @@ pub(super) fn is_leaving(context: &Context<'_>, task: &Task) -> bool {
     goes_on && (may_not_be_missing() || may_be_elsewhere())
 }
 
-fn is_admitted_elsewhere(context: &Context<'_>, task: &Task) -> bool {
+fn constraints_allow_other_node(context: &Context<'_>, task: &Task) -> bool {
     let rules = constraints::parse(&task.spec.placement.constraints).unwrap_or_default();
     // One that is down now may be back before long.
     context.view.nodes().values().any(|node| !is_drained(node) && rules.iter().all(|rule| rule.matches(node)))
@@ -53,12 +55,12 @@ fn max_unavailable(service: &Service) -> u64 {
 
 /// Whether a task that has not ended cannot be left where it is until another one runs.
 pub(super) fn must_stop(context: &Context<'_>, task: &Task) -> bool {
-    must_move(context, task).is_some() && !is_leaving(context, task)
+    eviction_reason(context, task).is_some() && !is_draining(context, task)
 }
 
 /// How many more of a service's tasks a drain may disrupt in this pass.
 #[derive(Debug)]
-pub(super) struct Budget {
+pub(super) struct DisruptionBudget {
     /// Slots that may begin to move.
     moves: usize,
     /// Running tasks that may be stopped before another one runs.
@@ -67,11 +69,11 @@ pub(super) struct Budget {
     allows_stops: bool,
 }
 
-impl Budget {
+impl DisruptionBudget {
     /// Of a service with these slots, and `vacant` ones that are yet to be filled.
-    pub(super) fn of(context: &Context<'_>, service: &Service, slots: &[Slot<'_>], vacant: usize) -> Self {
+    pub(super) fn for_service(context: &Context<'_>, service: &Service, slots: &[Slot<'_>], vacant: usize) -> Self {
         let allowed = usize::try_from(max_unavailable(service)).unwrap_or(usize::MAX);
-        let moving = |slot: &&Slot<'_>| slot.active().rev().skip(1).any(|task| is_leaving(context, task));
+        let moving = |slot: &&Slot<'_>| slot.active().rev().skip(1).any(|task| is_draining(context, task));
         let missing = vacant + slots.iter().filter(|slot| !slot.is_running()).count();
         Self {
             moves: allowed.max(1).saturating_sub(slots.iter().filter(moving).count()),
@@ -81,30 +83,30 @@ impl Budget {
     }
 
     /// Whether one more slot may begin to move.
-    pub(super) fn move_one(&mut self) -> bool {
-        take(&mut self.moves)
+    pub(super) fn try_take_move(&mut self) -> bool {
+        try_decrement(&mut self.moves)
     }
 
     /// Whether one more task may be stopped although no other runs in its place.
-    pub(super) fn stop_one(&mut self) -> bool {
-        take(&mut self.stops)
+    pub(super) fn try_take_stop(&mut self) -> bool {
+        try_decrement(&mut self.stops)
     }
 }
 
 /// Creates a replacement for a task on a drained node. The old task keeps running until the new one runs.
-pub(super) fn leave(
+pub(super) fn move_off_drained_node(
     context: &Context<'_>,
     service: &Service,
     slot: &Slot<'_>,
     task: &Task,
-    budget: &mut Budget,
+    budget: &mut DisruptionBudget,
     ids: IdSource<'_>,
 ) -> Vec<StoreAction> {
     if task.spec.never_overlaps() {
-        if !budget.stop_one() {
-            return says(task, if budget.allows_stops { "" } else { HELD });
+        if !budget.try_take_stop() {
+            return set_stay_reason(task, if budget.allows_stops { "" } else { STAYS_NO_OVERLAP });
         }
-        return vec![shut_down(task, context.now_ns), create(replacement(context, service, slot, task, ids))];
+        return vec![shut_down(task, context.now_ns), create(new_replacement_task(context, service, slot, task, ids))];
     }
     // The last attempt to replace it may have failed.
     let tried =
@@ -113,15 +115,15 @@ pub(super) fn leave(
     let before = tried
         .filter(|tried| matches!(tried.state(), TaskState::Failed | TaskState::Rejected))
         // A failed task of a held-back update is not a replacement for the one on this node.
-        .filter(|tried| !service.holds_back() || is_old(tried) == is_old(task))
+        .filter(|tried| !service.is_update_held() || is_old(tried) == is_old(task))
         .unwrap_or(task);
     if !wants_restart(before) {
-        return says(task, UNRELIEVED);
+        return set_stay_reason(task, STAYS_REPLACEMENTS_FAILED);
     }
-    if !budget.move_one() {
+    if !budget.try_take_move() {
         return Vec::new();
     }
-    let mut next = replacement(context, service, slot, before, ids);
+    let mut next = new_replacement_task(context, service, slot, before, ids);
     if next.not_before_ns == 0 && next.waits_for.is_empty() {
         next.desired_state = TaskState::Running;
     }
@@ -130,20 +132,26 @@ pub(super) fn leave(
 
 /// Sets the reason on tasks that cannot move because their `successor` waits for addresses: it needs two on a node that
 /// is new to the network, and a stopped task frees only one.
-pub(super) fn tell_cramped(context: &Context<'_>, successor: &Task, older: &[&Task]) -> Option<Vec<StoreAction>> {
+pub(super) fn report_address_shortage(
+    context: &Context<'_>,
+    successor: &Task,
+    older: &[&Task],
+) -> Option<Vec<StoreAction>> {
     let waits = successor.state() == TaskState::New && !successor.status.err.is_empty();
-    let concerned = older.iter().filter(|task| (waits || task.waits_out == CRAMPED) && is_leaving(context, task));
-    let unit: Vec<_> = concerned.flat_map(|task| says(task, if waits { CRAMPED } else { "" })).collect();
+    let concerned =
+        older.iter().filter(|task| (waits || task.waits_out == STAYS_NO_ADDRESS) && is_draining(context, task));
+    let unit: Vec<_> =
+        concerned.flat_map(|task| set_stay_reason(task, if waits { STAYS_NO_ADDRESS } else { "" })).collect();
     (!unit.is_empty()).then_some(unit)
 }
 
 /// Sets or clears the reason why a running task is still on its node.
-pub(super) fn says(task: &Task, reason: &str) -> Vec<StoreAction> {
+pub(super) fn set_stay_reason(task: &Task, reason: &str) -> Vec<StoreAction> {
     let differs = task.waits_out != reason;
     differs.then(|| update(Task { waits_out: reason.to_owned(), ..task.clone() })).into_iter().collect()
 }
 
-fn take(left: &mut usize) -> bool {
+fn try_decrement(left: &mut usize) -> bool {
     let any = *left > 0;
     *left = left.saturating_sub(1);
     any

@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 
 use super::slots::Slot;
 use super::{Context, Plan, replicated, restart, shut_down};
-use crate::model::{Node, Place, Service, TaskState, constraints};
+use crate::model::{Node, Service, TaskSlot, TaskState, constraints};
 
 /// Keeps a task on each node that may have one, and adds those that should.
 pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot<'a>>) -> Plan<'a> {
-    let rules = constraints::accepted(&service.spec.task.placement.constraints);
+    let rules = constraints::parse_stored(&service.spec.task.placement.constraints);
     let meets = |node: &Node| rules.iter().all(|rule| rule.matches(node));
     let mut plan = Plan::default();
     let mut filled = BTreeSet::new();
     for slot in slots {
-        let Place::Node(node_id) = &slot.place else {
+        let TaskSlot::Node(node_id) = &slot.place else {
             plan.stop.extend(replicated::remove(&slot));
             continue;
         };
@@ -30,16 +30,16 @@ pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot
     }
     for node in context.view.nodes().values().filter(|node| node.may_take_tasks() && meets(node)) {
         if !filled.contains(&node.id) {
-            plan.create.push(Place::Node(node.id.clone()));
+            plan.create.push(TaskSlot::Node(node.id.clone()));
         }
     }
     plan
 }
 
 /// Whether the service's constraints allow a task in this slot. A numbered slot names no node and always passes.
-pub(super) fn admits(context: &Context<'_>, service: &Service, place: &Place) -> bool {
-    let Place::Node(id) = place else { return true };
-    let rules = constraints::accepted(&service.spec.task.placement.constraints);
+pub(super) fn constraints_allow(context: &Context<'_>, service: &Service, place: &TaskSlot) -> bool {
+    let TaskSlot::Node(id) = place else { return true };
+    let rules = constraints::parse_stored(&service.spec.task.placement.constraints);
     context.view.nodes().get(id).is_some_and(|node| rules.iter().all(|rule| rule.matches(node)))
 }
 

@@ -10,20 +10,20 @@ use std::collections::BTreeSet;
 use super::slots::Slot;
 use super::{Context, Plan, global, replicated, schedule, shut_down, slots};
 use crate::api::StoreAction;
-use crate::model::{Mode, Node, Place, Service, Task, TaskState, constraints};
+use crate::model::{Mode, Node, Service, Task, TaskSlot, TaskState, constraints};
 
 /// Keeps the slots in progress, and starts more up to the concurrency limit.
 pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot<'a>>) -> Plan<'a> {
-    let rules = constraints::accepted(&service.spec.task.placement.constraints);
+    let rules = constraints::parse_stored(&service.spec.task.placement.constraints);
     let meets = |node: &Node| rules.iter().all(|rule| rule.matches(node));
     let mut plan = Plan::default();
     let Some(iteration) = service.job_iteration() else { return plan };
     let mut begun = BTreeSet::new();
     let mut at_work = 0;
-    for slot in slots.into_iter().flat_map(Slot::by_iteration) {
+    for slot in slots.into_iter().flat_map(Slot::split_by_iteration) {
         let has_place = match &slot.place {
-            Place::Slot(_) => true,
-            Place::Node(id) => match context.view.nodes().get(id) {
+            TaskSlot::Slot(_) => true,
+            TaskSlot::Node(id) => match context.view.nodes().get(id) {
                 Some(node) => node.may_keep_tasks() && meets(node),
                 None => {
                     plan.stop.extend(replicated::remove(&slot));
@@ -32,14 +32,14 @@ pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot
             },
         };
         if slot.tasks.iter().any(|task| task.job_iteration != Some(iteration)) {
-            former(context, service, slot, &mut plan);
+            plan_earlier_iteration(context, service, slot, &mut plan);
         } else if slot.tasks.iter().any(|task| task.has_completed()) {
             // A node that was considered down may have completed it after all, so the retry is unnecessary.
-            plan.stop.extend(stop(context, slot.active().filter(|task| !task.has_completed())));
+            plan.stop.extend(shutdown_actions(context, slot.active().filter(|task| !task.has_completed())));
             begun.insert(slot.place);
         } else if !has_place {
-            plan.stop.extend(stop(context, slot.active()));
-        } else if matches!(slot.place, Place::Slot(_)) || global::is_filled(&slot) {
+            plan.stop.extend(shutdown_actions(context, slot.active()));
+        } else if matches!(slot.place, TaskSlot::Slot(_)) || global::is_filled(&slot) {
             begun.insert(slot.place.clone());
             if slot.active().next().is_some() {
                 at_work += 1;
@@ -47,25 +47,25 @@ pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot
             }
         }
     }
-    let free = |place: &Place| !begun.contains(place);
+    let free = |place: &TaskSlot| !begun.contains(place);
     plan.create = match service.spec.mode {
         Mode::ReplicatedJob(job) => {
             let completions = service.job_status.map_or(0, |status| status.completions);
             // A scheduled run starts all its tasks at once.
             let at_once = if service.spec.schedule.is_some() { completions } else { job.max_concurrent };
-            let places = (1..=completions).map(Place::Slot).filter(free);
+            let places = (1..=completions).map(TaskSlot::Slot).filter(free);
             places.take(usize::try_from(at_once).unwrap_or(usize::MAX).saturating_sub(at_work)).collect()
         }
         _ => {
             let fit = context.view.nodes().values().filter(|node| node.may_take_tasks() && meets(node));
-            fit.map(|node| Place::Node(node.id.clone())).filter(free).collect()
+            fit.map(|node| TaskSlot::Node(node.id.clone())).filter(free).collect()
         }
     };
     plan
 }
 
 /// Plans a slot of an earlier iteration: stops it, or lets it finish if runs may overlap.
-fn former<'a>(context: &Context<'_>, service: &Service, slot: Slot<'a>, plan: &mut Plan<'a>) {
+fn plan_earlier_iteration<'a>(context: &Context<'_>, service: &Service, slot: Slot<'a>, plan: &mut Plan<'a>) {
     let is_scheduled = service.spec.schedule.is_some();
     // Runs that are tried again for ever would pile up: the present one is their next try.
     let is_endless = |task: &Task| {
@@ -82,25 +82,25 @@ fn former<'a>(context: &Context<'_>, service: &Service, slot: Slot<'a>, plan: &m
             && !is_endless(task)
     };
     let (late, others): (Vec<&Task>, Vec<&Task>) = slot.active().partition(is_late);
-    plan.stop.extend(late.iter().map(|task| vec![schedule::missed(task, context.now_ns)]));
+    plan.stop.extend(late.iter().map(|task| vec![schedule::mark_missed(task, context.now_ns)]));
     match goes_on {
         true if late.is_empty() && !others.is_empty() => plan.kept.push(slot),
         true => {}
-        false => plan.stop.extend(stop(context, others)),
+        false => plan.stop.extend(shutdown_actions(context, others)),
     }
 }
 
 /// The places in which a task of an earlier iteration may still run: a new one there has to wait for its end.
-pub(super) fn taken(context: &Context<'_>, service: &Service) -> BTreeSet<Place> {
+pub(super) fn slots_still_running(context: &Context<'_>, service: &Service) -> BTreeSet<TaskSlot> {
     if !service.spec.mode.is_job() || service.may_overlap() {
         return BTreeSet::new();
     }
     let tasks = context.view.tasks_of_service(&service.id);
-    tasks.filter(|task| slots::may_still_run(context.view, task)).map(|task| task.place()).collect()
+    tasks.filter(|task| slots::may_still_run(context.view, task)).map(|task| task.task_slot()).collect()
 }
 
 /// The changes that shut down those of `tasks` that are still desired.
-fn stop<'a>(context: &Context<'_>, tasks: impl IntoIterator<Item = &'a Task>) -> Vec<Vec<StoreAction>> {
+fn shutdown_actions<'a>(context: &Context<'_>, tasks: impl IntoIterator<Item = &'a Task>) -> Vec<Vec<StoreAction>> {
     let wanted = tasks.into_iter().filter(|task| task.is_wanted());
     wanted.map(|task| vec![shut_down(task, context.now_ns)]).collect()
 }

@@ -5,7 +5,7 @@
 //! those of drained nodes, and [`update`] replaces the outdated ones step by step. New tasks wait for the services that come
 //! before theirs ([`order`]).
 //! Everything is derived from committed objects, so a new leader goes on where the old one stopped. A service is looked at
-//! when something of it has changed, or when it is time: see [`attention`].
+//! when something of it has changed, or when it is time: see [`dirty_set`].
 
 mod capacity;
 mod dirty_set;
@@ -30,11 +30,11 @@ pub(crate) use reaper::Reaper;
 
 use std::collections::BTreeSet;
 
-use self::dirty_set::Attention;
+use self::dirty_set::DirtySet;
 use crate::api::StoreAction;
-use crate::model::{Mode, Place, Service, Task, TaskState, renewed, within_new_limit};
-use crate::reconciler::{Brain, Decision, IdSource};
-use crate::store::{Reader, View, update as store_update};
+use crate::model::{Mode, Service, Task, TaskSlot, TaskState, updated_in_place, within_new_limit};
+use crate::reconciler::{Decision, IdSource, Reconciler};
+use crate::store::{ChangeReader, View, update as store_update};
 use crate::timing::Timing;
 use capacity::OverCapacity;
 
@@ -43,8 +43,8 @@ use capacity::OverCapacity;
 pub(crate) struct Orchestrator {
     timing: Timing,
     leads_since_ns: i64,
-    reader: Reader,
-    attention: Attention,
+    reader: ChangeReader,
+    attention: DirtySet,
     over_capacity: OverCapacity,
 }
 
@@ -55,7 +55,7 @@ impl Orchestrator {
     }
 }
 
-impl Brain for Orchestrator {
+impl Reconciler for Orchestrator {
     fn name(&self) -> &'static str {
         "orchestrator"
     }
@@ -63,19 +63,19 @@ impl Brain for Orchestrator {
     fn clock_was_set(&mut self, now_ns: i64) {
         self.leads_since_ns = now_ns;
         // A clock change can affect the wait conditions of any service.
-        self.reader = Reader::default();
+        self.reader = ChangeReader::default();
     }
 
     fn decide(&mut self, view: &View, now_ns: i64, ids: IdSource<'_>) -> Decision {
         // The clock may have been set back.
         self.leads_since_ns = self.leads_since_ns.min(now_ns);
         let news = self.reader.read(view, now_ns);
-        let crowded = self.over_capacity.follow(view, news.as_ref().map(|news| &news.nodes));
+        let crowded = self.over_capacity.refresh(view, news.as_ref().map(|news| &news.nodes));
         let changed = news.map(|news| {
-            let mut changed = dirty_set::touched_by_nodes(view, &news.altered);
+            let mut changed = dirty_set::services_affected_by_nodes(view, &news.altered);
             changed.extend(news.services);
             changed.extend(crowded);
-            let later = dirty_set::that_come_after(view, &changed);
+            let later = dirty_set::dependent_services(view, &changed);
             changed.extend(later);
             changed
         });
@@ -87,14 +87,14 @@ impl Brain for Orchestrator {
             over_capacity: &self.over_capacity,
         };
         let mut decision = Decision::default();
-        for id in self.attention.due(view, now_ns, changed) {
+        for id in self.attention.take_due(view, now_ns, changed) {
             let Some(service) = view.services().get(&id).filter(|service| !service.pending_delete) else { continue };
             let mut found = Decision::default();
             decide_service(&context, service, ids, &mut found);
-            self.attention.looked(id, &found);
+            self.attention.record_decision(id, &found);
             decision.join(found);
         }
-        self.attention.next_ns().into_iter().for_each(|time_ns| decision.wake(time_ns));
+        self.attention.next_due_ns().into_iter().for_each(|time_ns| decision.wake(time_ns));
         decision
     }
 }
@@ -117,19 +117,19 @@ pub(crate) struct Context<'a> {
 impl<'a> Context<'a> {
     /// A service that is not being removed.
     fn service_named(&self, name: &str) -> Option<&'a Service> {
-        self.view.services_called(name).find(|service| !service.pending_delete).map(AsRef::as_ref)
+        self.view.services_named(name).find(|service| !service.pending_delete).map(AsRef::as_ref)
     }
 }
 
 fn decide_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>, decision: &mut Decision) {
-    if schedule::start_due(context, service, ids, decision) {
+    if schedule::start_due_run(context, service, ids, decision) {
         return;
     }
-    let slots = slots::of_service(context.view, service);
-    if bring_back(context, service, &slots, decision) {
+    let slots = slots::service_slots(context.view, service);
+    if clamp_future_timestamps(context, service, &slots, decision) {
         return;
     }
-    if let Some(changed) = volumes::settled(context, service, &slots) {
+    if let Some(changed) = volumes::sync_volume_nodes(context, service, &slots) {
         decision.change(store_update(changed));
         return;
     }
@@ -139,53 +139,53 @@ fn decide_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>, d
         limited.into_iter().for_each(|task| decision.change(store_update(task)));
         return;
     }
-    let stopping = slots::stopping(context.view, service);
+    let stopping = slots::stopping_slots(context.view, service);
     let plan = match service.spec.mode {
         Mode::Global => global::plan(context, service, slots),
         Mode::Replicated(replicas) => replicated::plan(context, service, replicas, slots),
         Mode::ReplicatedJob(_) | Mode::GlobalJob => jobs::plan(context, service, slots),
     };
-    if let Some(changed) = volumes::reordered(service, &plan) {
+    if let Some(changed) = volumes::sync_volume_order(service, &plan) {
         decision.change(store_update(changed));
         return;
     }
-    let order = order::Order::of(context, service);
+    let order = order::StartOrder::for_service(context, service);
     let (mut updates, service_change) = match service.spec.mode.is_job() {
         // A job that was changed starts anew.
         true => (BTreeSet::new(), None),
         false => update::plan(context, service, &plan.kept, decision),
     };
-    if let Some(changed) = service_change.or_else(|| order.hold_back(&mut updates, &plan.kept)) {
+    if let Some(changed) = service_change.or_else(|| order.defer_stop_first_updates(&mut updates, &plan.kept)) {
         decision.change(store_update(changed));
         return;
     }
     for unit in plan.stop {
         decision.changes.push(unit);
     }
-    let occupied = single::occupied(context, service);
-    let mut budget = drain::Budget::of(context, service, &plan.kept, plan.create.len());
+    let occupied = single::occupied_slots(context, service);
+    let mut budget = drain::DisruptionBudget::for_service(context, service, &plan.kept, plan.create.len());
     // A canary is no larger for a larger service.
     let before = service.before_update(context.view.has_failed_update(service, context.now_ns));
-    let taken = if plan.create.is_empty() { BTreeSet::new() } else { jobs::taken(context, service) };
+    let taken = if plan.create.is_empty() { BTreeSet::new() } else { jobs::slots_still_running(context, service) };
     for place in plan.create {
         let waits = stopping.contains_key(&place) || taken.contains(&place);
-        if before.as_ref().is_some_and(|before| !global::admits(context, before, &place)) {
+        if before.as_ref().is_some_and(|before| !global::constraints_allow(context, before, &place)) {
             continue;
         }
         let service = before.as_ref().unwrap_or(service);
-        decision.change(task::create(order.hold(task::new(context, service, &place, waits, ids))));
+        decision.change(task::create(order.hold_if_waiting(task::new(context, service, &place, waits, ids))));
     }
     for slot in &plan.kept {
-        if renew(context, service, slot, decision) {
+        if update_tasks_in_place(context, service, slot, decision) {
             continue;
         }
-        let given = restart::Given {
+        let given = restart::SlotInputs {
             replace: updates.contains(&slot.place),
             stopping_ns: stopping.get(&slot.place).copied(),
             order: &order,
             occupant: occupied.get(&slot.place),
         };
-        let unit = restart::step(context, service, slot, given, &mut budget, ids, decision);
+        let unit = restart::reconcile_slot(context, service, slot, given, &mut budget, ids, decision);
         if !unit.is_empty() {
             decision.changes.push(unit);
         }
@@ -193,8 +193,13 @@ fn decide_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>, d
 }
 
 /// Applies to a slot's tasks the service settings that change without a restart. Returns whether any changed.
-fn renew(context: &Context<'_>, service: &Service, slot: &slots::Slot<'_>, decision: &mut Decision) -> bool {
-    let renewed = slot.active().filter_map(|task| renewed(service, task, context.view.node_of(task)));
+fn update_tasks_in_place(
+    context: &Context<'_>,
+    service: &Service,
+    slot: &slots::Slot<'_>,
+    decision: &mut Decision,
+) -> bool {
+    let renewed = slot.active().filter_map(|task| updated_in_place(service, task, context.view.node_of(task)));
     let unit: Vec<_> = renewed.map(store_update).collect();
     let any = !unit.is_empty();
     if any {
@@ -204,11 +209,16 @@ fn renew(context: &Context<'_>, service: &Service, slot: &slots::Slot<'_>, decis
 }
 
 /// Clamps task timestamps that delays are measured from, if they are in the future. Returns whether any were.
-fn bring_back(context: &Context<'_>, service: &Service, slots: &[slots::Slot<'_>], decision: &mut Decision) -> bool {
+fn clamp_future_timestamps(
+    context: &Context<'_>,
+    service: &Service,
+    slots: &[slots::Slot<'_>],
+    decision: &mut Decision,
+) -> bool {
     let is_updated = service.phase().is_active();
     let tasks = slots.iter().flat_map(|slot| &slot.tasks);
     let watched = tasks.filter(|task| is_updated || task.desired_state == TaskState::Ready);
-    let ahead: Vec<Task> = watched.filter_map(|task| task.brought_back_to(context.now_ns)).collect();
+    let ahead: Vec<Task> = watched.filter_map(|task| task.clamp_timestamps(context.now_ns)).collect();
     let any = !ahead.is_empty();
     ahead.into_iter().for_each(|task| decision.change(store_update(task)));
     any
@@ -220,7 +230,7 @@ pub(crate) struct Plan<'a> {
     /// Slots that stay.
     pub kept: Vec<slots::Slot<'a>>,
     /// Slots that need a new task.
-    pub create: Vec<Place>,
+    pub create: Vec<TaskSlot>,
     /// Units that end the tasks of slots that go.
     pub stop: Vec<Vec<StoreAction>>,
 }

@@ -10,38 +10,38 @@ use std::collections::BTreeSet;
 use super::slots::{Slot, may_still_run};
 use super::{Context, restart};
 use crate::model::{
-    Dependency, DependencyCondition, Mode, Node, Phase, Place, RestartCondition, Service, Task, TaskState, UpdateState,
-    UpdateStatus, constraints,
+    Dependency, DependencyCondition, Mode, Node, Phase, RestartCondition, Service, Task, TaskSlot, TaskState,
+    UpdateState, UpdateStatus, constraints,
 };
 
 /// How every reason begins.
-const WAITS: &str = "waits for service";
+const WAIT_REASON_PREFIX: &str = "waits for service";
 
 /// The unmet dependency of a service, computed lazily.
 #[derive(Debug)]
-pub(super) struct Order<'a> {
+pub(super) struct StartOrder<'a> {
     context: &'a Context<'a>,
     service: &'a Service,
     reason: OnceCell<Option<String>>,
 }
 
-impl<'a> Order<'a> {
+impl<'a> StartOrder<'a> {
     /// Of one service.
-    pub(super) fn of(context: &'a Context<'a>, service: &'a Service) -> Self {
+    pub(super) fn for_service(context: &'a Context<'a>, service: &'a Service) -> Self {
         Self { context, service, reason: OnceCell::new() }
     }
 
     /// Which service has to come first, in words; `None`: none.
-    pub(super) fn reason(&self) -> Option<&str> {
+    pub(super) fn wait_reason(&self) -> Option<&str> {
         let after = &self.service.spec.after;
         self.reason
-            .get_or_init(|| after.iter().find_map(|before| missing(self.context, self.service, before)))
+            .get_or_init(|| after.iter().find_map(|before| unmet_dependency_reason(self.context, self.service, before)))
             .as_deref()
     }
 
     /// A new task, which waits if its service does.
-    pub(super) fn hold(&self, task: Task) -> Task {
-        match self.reason() {
+    pub(super) fn hold_if_waiting(&self, task: Task) -> Task {
+        match self.wait_reason() {
             Some(reason) => Task { waits_for: reason.to_owned(), desired_state: TaskState::Ready, ..task },
             None => task,
         }
@@ -49,9 +49,13 @@ impl<'a> Order<'a> {
 
     /// Removes from the slots chosen for an update those whose running task would be stopped first. Returns the service
     /// if its update message changes.
-    pub(super) fn hold_back(&self, chosen: &mut BTreeSet<Place>, slots: &[Slot<'_>]) -> Option<Service> {
+    pub(super) fn defer_stop_first_updates(
+        &self,
+        chosen: &mut BTreeSet<TaskSlot>,
+        slots: &[Slot<'_>],
+    ) -> Option<Service> {
         let before = chosen.len();
-        if before > 0 && self.reason().is_some() {
+        if before > 0 && self.wait_reason().is_some() {
             let is_stopped_first =
                 |slot| Slot::is_running(slot) && !restart::starts_first(self.context, self.service, slot);
             for slot in slots {
@@ -61,8 +65,11 @@ impl<'a> Order<'a> {
             }
         }
         let status = self.service.update_status.as_ref().filter(|_| self.service.phase().is_active())?;
-        let said = status.message.split_once(&format!(": {WAITS}")).map_or(status.message.as_str(), |(said, _)| said);
-        let message = match self.reason() {
+        let said = status
+            .message
+            .split_once(&format!(": {WAIT_REASON_PREFIX}"))
+            .map_or(status.message.as_str(), |(said, _)| said);
+        let message = match self.wait_reason() {
             Some(reason) if chosen.len() < before => format!("{said}: {reason}"),
             Some(_) => return None,
             None => said.to_owned(),
@@ -73,18 +80,18 @@ impl<'a> Order<'a> {
 }
 
 /// Describes why a dependency is not met, if it is not.
-fn missing(context: &Context<'_>, dependent: &Service, before: &Dependency) -> Option<String> {
+fn unmet_dependency_reason(context: &Context<'_>, dependent: &Service, before: &Dependency) -> Option<String> {
     let name = &before.service;
     let Some(service) = context.service_named(name) else {
-        return Some(format!("{WAITS} {name}, which does not exist"));
+        return Some(format!("{WAIT_REASON_PREFIX} {name}, which does not exist"));
     };
     let what = match before.condition() {
         DependencyCondition::Started => "start",
         DependencyCondition::Healthy => "be healthy",
         DependencyCondition::Completed => "complete",
     };
-    let is_met = is_there(context, service, before.condition(), is_updated_with(service, dependent));
-    (!is_met).then(|| format!("{WAITS} {name} to {what}"))
+    let is_met = meets_condition(context, service, before.condition(), is_updated_with(service, dependent));
+    (!is_met).then(|| format!("{WAIT_REASON_PREFIX} {name} to {what}"))
 }
 
 /// Whether the update of `dependent` follows one of `service` that was not through when it began, as in one deploy. Then the old tasks
@@ -99,32 +106,33 @@ fn is_updated_with(service: &Service, dependent: &Service) -> bool {
 }
 
 /// Whether every desired slot of the service has a task that meets `condition`.
-fn is_there(context: &Context<'_>, service: &Service, condition: DependencyCondition, only_new: bool) -> bool {
+fn meets_condition(context: &Context<'_>, service: &Service, condition: DependencyCondition, only_new: bool) -> bool {
     let iteration = service.job_iteration();
     if service.spec.mode.is_job() && iteration.is_none() {
         return false;
     }
     let is_done = condition == DependencyCondition::Completed;
     let live = context.view.tasks_of_service(&service.id).filter(|task| task.state() <= TaskState::Running);
-    let followed: BTreeSet<Place> = live.map(|task| task.place()).collect();
+    let followed: BTreeSet<TaskSlot> = live.map(|task| task.task_slot()).collect();
     let has_one_try = service.spec.task.restart.is_some_and(|policy| policy.condition == RestartCondition::None);
     let has_run = |task: &Task| task.state() == TaskState::Complete || has_one_try && task.state() == TaskState::Failed;
     let awaits_update = |task: &Task| {
-        let is_passed_over = context.view.node_of(task).is_some_and(|node| service.passes_over(&task.place(), node));
+        let is_passed_over =
+            context.view.node_of(task).is_some_and(|node| service.update_skips_slot(&task.task_slot(), node));
         task.is_wanted() && context.view.is_dirty(service, task) && !is_passed_over
     };
     let counts = |task: &Task| match condition {
         _ if task.has_completed() => true,
         _ if only_new && awaits_update(task) => false,
         // What runs once would never be seen starting again.
-        DependencyCondition::Started if has_run(task) => !followed.contains(&task.place()),
+        DependencyCondition::Started if has_run(task) => !followed.contains(&task.task_slot()),
         DependencyCondition::Started => task.is_up() || task.is_wanted() && task.is_starting_up(),
         DependencyCondition::Healthy => task.is_up(),
         DependencyCondition::Completed => false,
     };
     let tasks = context.view.tasks_of_service(&service.id);
     let tasks = tasks.filter(|task| task.job_iteration == iteration && counts(task));
-    let places: BTreeSet<Place> = tasks.map(|task| task.place()).collect();
+    let places: BTreeSet<TaskSlot> = tasks.map(|task| task.task_slot()).collect();
     let filled = places.len() as u64;
     match service.spec.mode {
         Mode::Replicated(replicas) => filled >= service.scaled(replicas),
@@ -133,15 +141,15 @@ fn is_there(context: &Context<'_>, service: &Service, condition: DependencyCondi
             filled >= if is_done { completions } else { completions.min(job.max_concurrent) }
         }
         Mode::Global | Mode::GlobalJob => {
-            let rules = constraints::accepted(&service.spec.task.placement.constraints);
+            let rules = constraints::parse_stored(&service.spec.task.placement.constraints);
             let is_meant =
                 |node: &&std::sync::Arc<Node>| node.may_take_tasks() && rules.iter().all(|rule| rule.matches(node));
-            let meant = context.view.nodes().values().filter(is_meant).map(|node| Place::Node(node.id.clone()));
+            let meant = context.view.nodes().values().filter(is_meant).map(|node| TaskSlot::Node(node.id.clone()));
             // A node that is paused goes on with what it has begun.
             let begun = context.view.tasks_of_service(&service.id).filter(|task| {
                 task.job_iteration == iteration && task.is_wanted() && may_still_run(context.view, task)
             });
-            filled > 0 && meant.chain(begun.map(|task| task.place())).all(|place| places.contains(&place))
+            filled > 0 && meant.chain(begun.map(|task| task.task_slot())).all(|place| places.contains(&place))
         }
     }
 }

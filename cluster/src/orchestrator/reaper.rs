@@ -5,29 +5,29 @@ use std::collections::BTreeSet;
 
 use skep_common::duration::SECOND_NS;
 
-use super::dirty_set::{Attention, with_tasks_on};
-use super::single::remembered_until_ns;
-use super::slots::{Slot, may_still_run, of_service};
+use super::dirty_set::{DirtySet, services_with_tasks_on};
+use super::single::retained_until_ns;
+use super::slots::{Slot, may_still_run, service_slots};
 use crate::api::ObjectKind;
 use crate::model::{Cluster, HISTORY_DEFAULT, Node, Service, ServiceId, Task, TaskState};
-use crate::reconciler::{Brain, Decision, IdSource};
-use crate::store::{NodeGroup, Reader, View, remove, update};
+use crate::reconciler::{Decision, IdSource, Reconciler};
+use crate::store::{ChangeReader, NodeGroup, View, remove, update};
 
 /// After so long without its node, a task is given up.
 pub(crate) const ORPHAN_AFTER_NS: i64 = 24 * 3600 * SECOND_NS;
 
 /// A node that has not connected this long after it was admitted had its `join` interrupted. If it connects later, it
 /// is told that it was removed, and joins again.
-const UNSEEN_AFTER_NS: i64 = 24 * 3600 * SECOND_NS;
+const NEVER_CONNECTED_TIMEOUT_NS: i64 = 24 * 3600 * SECOND_NS;
 
 /// The reconciler that removes finished and unused objects.
 #[derive(Debug, Default)]
 pub(crate) struct Reaper {
-    reader: Reader,
-    attention: Attention,
+    reader: ChangeReader,
+    attention: DirtySet,
 }
 
-impl Brain for Reaper {
+impl Reconciler for Reaper {
     fn name(&self) -> &'static str {
         "reaper"
     }
@@ -36,18 +36,18 @@ impl Brain for Reaper {
         // The cluster says how much history there may be.
         let news = self.reader.read(view, now_ns).filter(|news| !news.cluster);
         let changed = news.map(|mut news| {
-            news.services.extend(with_tasks_on(view, news.altered.iter()));
+            news.services.extend(services_with_tasks_on(view, news.altered.iter()));
             news.services
         });
         let mut decision = Decision::default();
-        for id in self.attention.due(view, now_ns, changed) {
-            let found = of_one(view, &id, now_ns);
-            self.attention.looked(id, &found);
+        for id in self.attention.take_due(view, now_ns, changed) {
+            let found = reap_service(view, &id, now_ns);
+            self.attention.record_decision(id, &found);
             decision.join(found);
         }
-        self.attention.next_ns().into_iter().for_each(|time_ns| decision.wake(time_ns));
+        self.attention.next_due_ns().into_iter().for_each(|time_ns| decision.wake(time_ns));
         for node in view.nodes_in(&NodeGroup::Unseen).filter(|node| node.manager_status.is_none()) {
-            let due = node.meta.created_at_ns.saturating_add(UNSEEN_AFTER_NS);
+            let due = node.meta.created_at_ns.saturating_add(NEVER_CONNECTED_TIMEOUT_NS);
             if now_ns < due {
                 decision.wake(due);
             } else {
@@ -76,21 +76,21 @@ impl Brain for Reaper {
 }
 
 /// Decides what to remove of a service, which may itself be gone already.
-fn of_one(view: &View, id: &ServiceId, now_ns: i64) -> Decision {
+fn reap_service(view: &View, id: &ServiceId, now_ns: i64) -> Decision {
     let mut decision = Decision::default();
     let mut done = BTreeSet::new();
     let service = view.services().get(id);
     let is_gone = !id.is_empty() && service.is_none_or(|service| service.pending_delete);
     for task in view.tasks_of_service(id) {
-        let remembered_until_ns = remembered_until_ns(view, task).filter(|until_ns| now_ns < *until_ns);
+        let remembered_until_ns = retained_until_ns(view, task).filter(|until_ns| now_ns < *until_ns);
         remembered_until_ns.into_iter().for_each(|until_ns| decision.wake(until_ns));
         if is_removable(task) && remembered_until_ns.is_none() {
             decision.change(remove(ObjectKind::Task, task.id.as_str()));
-        } else if let Some(changed) = orphaned(view, task, now_ns, &mut decision) {
+        } else if let Some(changed) = as_orphaned(view, task, now_ns, &mut decision) {
             decision.change(update(changed));
         } else if is_gone && task.desired_state != TaskState::Remove {
             decision.change(super::set_desired(task, TaskState::Remove));
-        } else if let Some(changed) = remembered_until_ns.and_then(|_| task.brought_back_to(now_ns)) {
+        } else if let Some(changed) = remembered_until_ns.and_then(|_| task.clamp_timestamps(now_ns)) {
             // Its successor counts from then.
             decision.change(update(changed));
         } else {
@@ -107,7 +107,7 @@ fn of_one(view: &View, id: &ServiceId, now_ns: i64) -> Decision {
     }
     let limit = view.cluster().map_or(HISTORY_DEFAULT, |cluster| Cluster::history_limit(cluster));
     let is_limited = limit >= 0 || service.spec.schedule.as_ref().is_some_and(|schedule| schedule.history.is_some());
-    let surplus = if is_limited { history(view, service, limit, now_ns) } else { Vec::new() };
+    let surplus = if is_limited { excess_history(view, service, limit, now_ns) } else { Vec::new() };
     for task in surplus {
         if done.insert(task.id.as_str()) {
             decision.change(remove(ObjectKind::Task, task.id.as_str()));
@@ -122,7 +122,7 @@ fn is_removable(task: &Task) -> bool {
 }
 
 /// The task marked as orphaned, if its node will never report its end.
-fn orphaned(view: &View, task: &Task, now_ns: i64, decision: &mut Decision) -> Option<Task> {
+fn as_orphaned(view: &View, task: &Task, now_ns: i64, decision: &mut Decision) -> Option<Task> {
     if task.node_id.is_empty() || task.state() > TaskState::Running {
         return None;
     }
@@ -147,33 +147,33 @@ fn orphaned(view: &View, task: &Task, now_ns: i64, decision: &mut Decision) -> O
 }
 
 /// The oldest tasks beyond the limit of their slot; never one that may run or stands for its slot.
-fn history<'a>(view: &'a View, service: &Service, limit: i64, now_ns: i64) -> Vec<&'a Task> {
+fn excess_history<'a>(view: &'a View, service: &Service, limit: i64, now_ns: i64) -> Vec<&'a Task> {
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-    let mut slots = of_service(view, service);
+    let mut slots = service_slots(view, service);
     let mut surplus = Vec::new();
     if let Some(schedule) = &service.spec.schedule {
         let runs = schedule.history.map_or(limit, |runs| usize::try_from(runs).unwrap_or(usize::MAX));
-        surplus = former_runs(view, service, runs);
-        slots = slots.into_iter().flat_map(Slot::by_iteration).collect();
+        surplus = expired_run_tasks(view, service, runs);
+        slots = slots.into_iter().flat_map(Slot::split_by_iteration).collect();
     }
     // An update judges by the tasks that it replaced.
     let limit = if service.phase().is_active() { limit.max(2) } else { limit };
     for slot in slots {
-        let head = slot.head().map(|t| t.id.as_str());
+        let head = slot.current_task().map(|t| t.id.as_str());
         // The newest task decides when the next is created, even if an older one still runs.
         let newest = slot.tasks.iter().max_by(|a, b| a.age().cmp(&b.age())).map(|t| t.id.as_str());
         // The allocator sees by it that the slot has a claim to an address.
         let is_waiting = slot.tasks.iter().any(|t| t.is_wanted() && t.state() == TaskState::New);
         let addressed = slot.tasks.iter().filter(|t| is_waiting && !t.networks.is_empty());
         let claim = addressed.max_by(|a, b| a.age().cmp(&b.age())).map(|t| t.id.as_str());
-        let limit = slot_limit(&slot, limit);
+        let limit = slot_history_limit(&slot, limit);
         let mut dead: Vec<&Task> = slot
             .tasks
             .iter()
             .copied()
             .filter(|t| t.desired_state > TaskState::Running && ![head, newest, claim].contains(&Some(t.id.as_str())))
             .filter(|t| t.state() > TaskState::Running || t.state() < TaskState::Assigned)
-            .filter(|t| remembered_until_ns(view, t).is_none_or(|until_ns| until_ns <= now_ns))
+            .filter(|t| retained_until_ns(view, t).is_none_or(|until_ns| until_ns <= now_ns))
             // Keep a job's completed tasks, or it would run them again.
             .filter(|t| !t.has_completed() || t.job_iteration != service.job_iteration())
             .collect();
@@ -185,7 +185,7 @@ fn history<'a>(view: &'a View, service: &Service, limit: i64, now_ns: i64) -> Ve
 }
 
 /// The finished tasks of scheduled runs older than the last `kept`.
-fn former_runs<'a>(view: &'a View, service: &Service, kept: usize) -> Vec<&'a Task> {
+fn expired_run_tasks<'a>(view: &'a View, service: &Service, kept: usize) -> Vec<&'a Task> {
     let tasks = || view.tasks_of_service(&service.id).map(AsRef::as_ref);
     let former = tasks().filter_map(|task: &Task| task.job_iteration);
     let former: BTreeSet<u64> = former.filter(|run| Some(*run) != service.job_iteration()).collect();
@@ -195,8 +195,8 @@ fn former_runs<'a>(view: &'a View, service: &Service, kept: usize) -> Vec<&'a Ta
 }
 
 /// With a restart limit, the history is long enough to show every attempt.
-fn slot_limit(slot: &Slot<'_>, limit: usize) -> usize {
-    match slot.head().map_or(0, |task| task.spec.restart_policy().max_attempts) {
+fn slot_history_limit(slot: &Slot<'_>, limit: usize) -> usize {
+    match slot.current_task().map_or(0, |task| task.spec.restart_policy().max_attempts) {
         0 => limit,
         attempts => usize::try_from(attempts).unwrap_or(usize::MAX).saturating_add(1).min(limit.max(100)),
     }

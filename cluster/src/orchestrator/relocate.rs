@@ -5,15 +5,15 @@ use super::task::{create, new};
 use super::update::deadline_ns;
 use super::{Context, shut_down};
 use crate::api::StoreAction;
-use crate::model::{NodeId, Phase, Place, Service, Task, TaskState};
+use crate::model::{NodeId, Phase, Service, Task, TaskSlot, TaskState};
 use crate::reconciler::{Decision, IdSource};
 use crate::store::update;
 
 /// The changes of a slot whose `newest` task is not lost, if it is moving: `older` are the other active ones.
-pub(super) fn step(
+pub(super) fn plan_move(
     context: &Context<'_>,
     service: &Service,
-    place: &Place,
+    place: &TaskSlot,
     newest: &Task,
     older: &[&Task],
     ids: IdSource<'_>,
@@ -36,11 +36,11 @@ pub(super) fn step(
     let deadline = deadline.filter(|_| older.iter().any(|task| task.is_leaving()));
     let is_late = deadline.is_some_and(|at| at <= context.now_ns);
     deadline.into_iter().filter(|_| !is_late).for_each(|at| decision.wake(at));
-    (is_refused || is_late).then(|| given_up(context, newest, older))
+    (is_refused || is_late).then(|| abort_move(context, newest, older))
 }
 
 /// Ends the newest of a slot's tasks, and keeps the older ones where they are.
-pub(super) fn given_up(context: &Context<'_>, newest: &Task, older: &[&Task]) -> Vec<StoreAction> {
+pub(super) fn abort_move(context: &Context<'_>, newest: &Task, older: &[&Task]) -> Vec<StoreAction> {
     let stays = |task: &&&Task| task.is_leaving();
     let stays = older
         .iter()

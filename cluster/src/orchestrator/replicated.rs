@@ -6,35 +6,38 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::slots::Slot;
 use super::{Context, Plan, set_desired, volumes};
 use crate::api::StoreAction;
-use crate::model::constraints::descriptor;
-use crate::model::{Place, Service, Task, TaskState};
+use crate::model::constraints::spread_value;
+use crate::model::{Service, Task, TaskSlot, TaskState};
 use crate::store::View;
 
 /// Keeps as many of the slots as a service with `replicas` in its specification has now, or adds what is missing.
 pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, replicas: u64, slots: Vec<Slot<'a>>) -> Plan<'a> {
     let replicas = usize::try_from(service.scaled(replicas)).unwrap_or(usize::MAX);
     // A slot of a service that was global before has no number.
-    let (mut kept, foreign): (Vec<_>, Vec<_>) = slots.into_iter().partition(|s| matches!(s.place, Place::Slot(_)));
+    let (mut kept, foreign): (Vec<_>, Vec<_>) = slots.into_iter().partition(|s| matches!(s.place, TaskSlot::Slot(_)));
     let mut removed = foreign;
     if kept.len() > replicas {
         let mut order = removal_order(context.view, service, &kept);
         let is_old = |task: &Task| context.view.is_dirty(service, task);
-        let is_proven = |&index: &usize| kept[index].is_running() && kept[index].head().is_some_and(is_old);
+        let is_proven = |&index: &usize| kept[index].is_running() && kept[index].current_task().is_some_and(is_old);
         // While an update is held back, keep at least one running task of the old specification.
-        if service.holds_back()
+        if service.is_update_held()
             && let Some(proven) = order.iter().rposition(is_proven)
         {
             order[proven..].rotate_left(1);
         }
-        let surplus: BTreeSet<Place> =
+        let surplus: BTreeSet<TaskSlot> =
             order.iter().take(kept.len() - replicas).map(|&i| kept[i].place.clone()).collect();
         let (go, stay): (Vec<_>, Vec<_>) = kept.into_iter().partition(|s| surplus.contains(&s.place));
         removed.extend(go);
         kept = stay;
     }
-    let used: BTreeSet<&Place> = kept.iter().map(|s| &s.place).collect();
+    let used: BTreeSet<&TaskSlot> = kept.iter().map(|s| &s.place).collect();
     let blank = (1_u64..).filter(|slot| !service.volume_nodes.contains_key(slot));
-    let free = volumes::latest_first(service).chain(blank).map(Place::Slot).filter(|place| !used.contains(place));
+    let free = volumes::volume_slots_by_recency(service)
+        .chain(blank)
+        .map(TaskSlot::Slot)
+        .filter(|place| !used.contains(place));
     let create = free.take(replicas.saturating_sub(kept.len())).collect();
     Plan { create, stop: removed.iter().flat_map(remove).collect(), kept }
 }
@@ -49,26 +52,26 @@ pub(crate) fn remove(slot: &Slot<'_>) -> Vec<Vec<StoreAction>> {
 /// emptiest.
 fn removal_order(view: &View, service: &Service, slots: &[Slot<'_>]) -> Vec<usize> {
     let (mut staying, idle): (Vec<usize>, Vec<usize>) = (0..slots.len()).partition(|&index| slots[index].is_running());
-    let node_id = |index: usize| slots[index].head().map_or("", |task| task.node_id.as_str());
-    if view.packs(&service.spec.task) {
+    let node_id = |index: usize| slots[index].current_task().map_or("", |task| task.node_id.as_str());
+    if view.uses_binpack(&service.spec.task) {
         let mut tasks: BTreeMap<&str, usize> = staying.iter().map(|&index| (node_id(index), 0)).collect();
         tasks.iter_mut().for_each(|(node, count)| *count = view.tasks_of_node(node).filter(|t| t.is_wanted()).count());
         staying.sort_by_key(|&index| (Reverse(tasks.get(node_id(index)).copied()), node_id(index)));
     } else {
-        take_turns(&mut staying, node_id);
+        interleave_by_group(&mut staying, node_id);
     }
     let spread = &service.spec.task.placement.spread;
     for depth in (1..=spread.len()).rev() {
-        take_turns(&mut staying, |index| -> Vec<Option<&str>> {
+        interleave_by_group(&mut staying, |index| -> Vec<Option<&str>> {
             let node = view.nodes().get(node_id(index));
-            spread.iter().take(depth).map(|level| descriptor(node?, level)).collect()
+            spread.iter().take(depth).map(|level| spread_value(node?, level)).collect()
         });
     }
     staying.into_iter().chain(idle).rev().collect()
 }
 
 /// Puts the first of each group first, then the second of each, and so on.
-fn take_turns<Group: Ord>(indices: &mut Vec<usize>, group: impl Fn(usize) -> Group) {
+fn interleave_by_group<Group: Ord>(indices: &mut Vec<usize>, group: impl Fn(usize) -> Group) {
     let mut seen: BTreeMap<Group, usize> = BTreeMap::new();
     let turn = |&index: &usize| (*seen.entry(group(index)).and_modify(|turn| *turn += 1).or_default(), index);
     let mut turns: Vec<(usize, usize)> = indices.iter().map(turn).collect();

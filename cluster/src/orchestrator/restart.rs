@@ -7,22 +7,23 @@
 
 use std::sync::Arc;
 
-use super::drain::{self, Budget};
-use super::order::Order;
+use super::drain::{self, DisruptionBudget};
+use super::order::StartOrder;
 use super::single::Occupant;
 use super::slots::{Slot, may_still_run};
 use super::task::{create, new};
-use super::update::is_passed_over;
+use super::update::is_update_deferred;
 use super::{Context, relocate, shut_down};
 use crate::api::StoreAction;
 use crate::model::{
-    Mode, Node, NodeAvailability, Phase, RestartCondition, Service, Task, TaskState, UpdateOrder, constraints, renewed,
+    Mode, Node, NodeAvailability, Phase, RestartCondition, Service, Task, TaskState, UpdateOrder, constraints,
+    updated_in_place,
 };
 use crate::reconciler::{Decision, IdSource};
 use crate::store::update;
 
 /// Why a task is not as its service says.
-const PASSED_OVER: &str = "is updated when its node takes tasks again";
+const UPDATE_DEFERRED_REASON: &str = "is updated when its node takes tasks again";
 
 /// Restarts of the slot that count against the policy's limit at the time when `task` ended. What back-off has added to the delays is
 /// no part of the window, or a task that always fails would never reach the limit.
@@ -40,7 +41,7 @@ fn counted_restarts(task: &Task) -> Vec<i64> {
 }
 
 /// Whether replacing it counts against the policy's limit. Losing its node or its managers does not.
-fn takes_an_attempt(task: &Task) -> bool {
+fn counts_as_restart_attempt(task: &Task) -> bool {
     task.state() > TaskState::Running && !task.was_ended_by_platform()
 }
 
@@ -53,11 +54,13 @@ pub(crate) fn wants_restart(task: &Task) -> bool {
         _ if task.has_completed() => return false,
         _ => {}
     }
-    !takes_an_attempt(task) || policy.max_attempts == 0 || (counted_restarts(task).len() as u64) < policy.max_attempts
+    !counts_as_restart_attempt(task)
+        || policy.max_attempts == 0
+        || (counted_restarts(task).len() as u64) < policy.max_attempts
 }
 
 /// Why a task that has not ended cannot stay where it is.
-pub(crate) fn must_move(context: &Context<'_>, task: &Task) -> Option<&'static str> {
+pub(crate) fn eviction_reason(context: &Context<'_>, task: &Task) -> Option<&'static str> {
     if task.node_id.is_empty() {
         return None;
     }
@@ -67,7 +70,7 @@ pub(crate) fn must_move(context: &Context<'_>, task: &Task) -> Option<&'static s
     }
     if node.cannot_write() && task.state() < TaskState::Running && wants_restart(task) {
         let service = context.view.services().get(&task.service_id);
-        if service.is_some_and(|service| service.only_node(&task.place()).is_none()) {
+        if service.is_some_and(|service| service.required_node(&task.task_slot()).is_none()) {
             return Some("its node cannot write");
         }
     }
@@ -85,45 +88,45 @@ pub(crate) fn must_move(context: &Context<'_>, task: &Task) -> Option<&'static s
 
 /// Results of the service-level planning that concern one slot.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Given<'a> {
+pub(super) struct SlotInputs<'a> {
     /// The update has chosen it.
     pub replace: bool,
     /// A former task of it is being stopped, which may take so many nanoseconds.
     pub stopping_ns: Option<i64>,
     /// For what its new tasks wait.
-    pub order: &'a Order<'a>,
+    pub order: &'a StartOrder<'a>,
     /// An earlier task that must end first, for a `--single` service.
     pub occupant: Option<&'a Occupant>,
 }
 
 /// Computes the changes for a slot that is kept.
-pub(super) fn step(
+pub(super) fn reconcile_slot(
     context: &Context<'_>,
     service: &Service,
     slot: &Slot<'_>,
-    given: Given<'_>,
-    budget: &mut Budget,
+    given: SlotInputs<'_>,
+    budget: &mut DisruptionBudget,
     ids: IdSource<'_>,
     decision: &mut Decision,
 ) -> Vec<StoreAction> {
     let active: Vec<&Task> = slot.active().collect();
     if given.replace {
-        return replaced(context, service, slot, given.order, ids);
+        return replace_for_update(context, service, slot, given.order, ids);
     }
-    let Some((newest, older)) = active.split_last() else { return revived(context, service, slot, ids) };
+    let Some((newest, older)) = active.split_last() else { return revive_ended_slot(context, service, slot, ids) };
     let lost = |task: &Task| task.state() > TaskState::Running || drain::must_stop(context, task);
     let stop = |tasks: &[&Task]| tasks.iter().map(|t| shut_down(t, context.now_ns)).collect::<Vec<_>>();
     if lost(newest) {
         // Start-first: what still runs is better than what failed.
         if older.iter().any(|t| !lost(t)) {
-            return relocate::given_up(context, newest, older);
+            return relocate::abort_move(context, newest, older);
         }
-        return restarted(context, service, slot, newest, older, ids, decision);
+        return restart_lost_tasks(context, service, slot, newest, older, ids, decision);
     }
     if !older.is_empty() && newest.state() == TaskState::Running {
         return stop(older);
     }
-    if older.iter().any(|task| is_unrelieved(context, service, task, newest)) {
+    if older.iter().any(|task| needs_old_spec_replacement(context, service, task, newest)) {
         return stop(&[newest]);
     }
     let failed: Vec<&Task> = older.iter().copied().filter(|t| lost(t)).collect();
@@ -134,35 +137,42 @@ pub(super) fn step(
         }
         return unit;
     }
-    if drain::is_leaving(context, newest) {
-        return drain::leave(context, service, slot, newest, budget, ids);
+    if drain::is_draining(context, newest) {
+        return drain::move_off_drained_node(context, service, slot, newest, budget, ids);
     }
     let has_no_place = newest.state() < TaskState::Assigned && !newest.status.err.is_empty();
-    if has_no_place && older.iter().any(|t| drain::is_leaving(context, t)) && budget.stop_one() {
+    if has_no_place && older.iter().any(|t| drain::is_draining(context, t)) && budget.try_take_stop() {
         return stop(older);
     }
-    if let Some(unit) = drain::tell_cramped(context, newest, older) {
+    if let Some(unit) = drain::report_address_shortage(context, newest, older) {
         return unit;
     }
-    if has_no_place && !older.is_empty() && older.iter().all(|task| may_stay(context, service, task, newest)) {
+    if has_no_place
+        && !older.is_empty()
+        && older.iter().all(|task| can_cancel_replacement(context, service, task, newest))
+    {
         return stop(&[newest]);
     }
-    if let Some(unit) = relocate::step(context, service, &slot.place, newest, older, ids, decision) {
+    if let Some(unit) = relocate::plan_move(context, service, &slot.place, newest, older, ids, decision) {
         return unit;
     }
-    if newest.state() == TaskState::Ready && newest.spec.single && !older.is_empty() && given.order.reason().is_none() {
+    if newest.state() == TaskState::Ready
+        && newest.spec.single
+        && !older.is_empty()
+        && given.order.wait_reason().is_none()
+    {
         // Both tasks already existed when the service was made `--single`.
         return stop(older);
     }
     if newest.desired_state == TaskState::Ready {
-        return release(context, newest, given, decision).into_iter().collect();
+        return release_waiting_task(context, newest, given, decision).into_iter().collect();
     }
-    let is_left_behind = is_passed_over(context, service, slot) && context.view.is_dirty(service, newest);
-    drain::says(newest, if is_left_behind { PASSED_OVER } else { "" })
+    let is_left_behind = is_update_deferred(context, service, slot) && context.view.is_dirty(service, newest);
+    drain::set_stay_reason(newest, if is_left_behind { UPDATE_DEFERRED_REASON } else { "" })
 }
 
 /// Ends the tasks of a slot that are all lost, and makes the next if the restart policy wants one.
-fn restarted(
+fn restart_lost_tasks(
     context: &Context<'_>,
     service: &Service,
     slot: &Slot<'_>,
@@ -178,7 +188,7 @@ fn restarted(
     }
     let mut unit: Vec<_> = slot.active().map(|t| shut_down(t, context.now_ns)).collect();
     if wants_restart(newest) {
-        let mut next = replacement(context, service, slot, newest, ids);
+        let mut next = new_replacement_task(context, service, slot, newest, ids);
         if was_up(older) {
             next.waits_for.clear();
         }
@@ -194,29 +204,29 @@ fn was_up(tasks: &[&Task]) -> bool {
 
 /// Whether a task has ended or must move, and its `successor` is one that a paused update failed to start. It then
 /// needs a replacement with its own specification.
-fn is_unrelieved(context: &Context<'_>, service: &Service, task: &Task, successor: &Task) -> bool {
+fn needs_old_spec_replacement(context: &Context<'_>, service: &Service, task: &Task, successor: &Task) -> bool {
     let is_old = |task| context.view.is_dirty(service, task);
-    let goes = || task.state() > TaskState::Running || must_move(context, task).is_some();
+    let goes = || task.state() > TaskState::Running || eviction_reason(context, task).is_some();
     // A replacement with the old specification can also count as up to date, depending on its node.
     let is_updates = || successor.spec_version != task.spec_version && !is_old(successor);
     service.phase() == Phase::Paused && is_old(task) && is_updates() && goes() && wants_restart(task)
 }
 
 /// Whether a task that runs needs no `successor` after all: its node is drained no more, say.
-fn may_stay(context: &Context<'_>, service: &Service, task: &Task, successor: &Task) -> bool {
-    let is_as_good = !context.view.is_dirty(service, task) || task.spec == successor.spec && service.holds_back();
-    is_as_good && task.is_up() && !task.is_leaving() && must_move(context, task).is_none()
+fn can_cancel_replacement(context: &Context<'_>, service: &Service, task: &Task, successor: &Task) -> bool {
+    let is_as_good = !context.view.is_dirty(service, task) || task.spec == successor.spec && service.is_update_held();
+    is_as_good && task.is_up() && !task.is_leaving() && eviction_reason(context, task).is_none()
 }
 
 /// Applies in-place changes to the last task of a slot that has ended for good. Creates a new task if the restart
 /// policy now asks for one, or if the old one may have failed for lack of resources that it now has.
-fn revived(context: &Context<'_>, service: &Service, slot: &Slot<'_>, ids: IdSource<'_>) -> Vec<StoreAction> {
-    let Some(last) = slot.head().filter(|_| !service.spec.mode.is_job()) else { return Vec::new() };
-    let now = renewed(service, last, context.view.node_of(last));
+fn revive_ended_slot(context: &Context<'_>, service: &Service, slot: &Slot<'_>, ids: IdSource<'_>) -> Vec<StoreAction> {
+    let Some(last) = slot.current_task().filter(|_| !service.spec.mode.is_job()) else { return Vec::new() };
+    let now = updated_in_place(service, last, context.view.node_of(last));
     let Some(now) = now.filter(|_| !context.view.is_dirty(service, last)) else { return Vec::new() };
     let has_failed = matches!(last.state(), TaskState::Failed | TaskState::Rejected);
     let is_due = wants_restart(&now) && !wants_restart(last) || has_failed && now.spec.resources != last.spec.resources;
-    let next = is_due.then(|| create(replacement(context, service, slot, &now, ids)));
+    let next = is_due.then(|| create(new_replacement_task(context, service, slot, &now, ids)));
     std::iter::once(update(now)).chain(next).collect()
 }
 
@@ -227,18 +237,21 @@ pub(super) fn starts_first(context: &Context<'_>, service: &Service, slot: &Slot
     let wanted: Vec<_> = service.spec.endpoint.host_ports().collect();
     let is_in_the_way = |task: &Task| task.host_ports().any(|port| wanted.contains(&port));
     let may_overlap = !service.spec.task.single && !slot.active().any(is_in_the_way);
-    order == UpdateOrder::StartFirst && slot.is_running() && may_overlap && !has_only_its_place(context, service, slot)
+    order == UpdateOrder::StartFirst
+        && slot.is_running()
+        && may_overlap
+        && !is_blocked_by_max_replicas(context, service, slot)
 }
 
 /// Whether `max_replicas_per_node` leaves no spare capacity, and the slot's task uses part of it.
-fn has_only_its_place(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
+fn is_blocked_by_max_replicas(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
     let placement = &service.spec.task.placement;
     let (Mode::Replicated(replicas), each @ 1..) = (service.spec.mode, placement.max_replicas_per_node) else {
         return false;
     };
-    let (rules, nodes) = (constraints::accepted(&placement.constraints), context.view.nodes());
+    let (rules, nodes) = (constraints::parse_stored(&placement.constraints), context.view.nodes());
     let takes = |node: &&Arc<Node>| node.may_take_tasks() && rules.iter().all(|rule| rule.matches(node));
-    if let Some(home) = slot.head().and_then(|task| nodes.get(service.volume_node(task.slot)?)) {
+    if let Some(home) = slot.current_task().and_then(|task| nodes.get(service.volume_node(task.slot)?)) {
         let there =
             context.view.tasks_of_node(&home.id).filter(|task| task.service_id == service.id && task.is_wanted());
         return rules.iter().all(|rule| rule.matches(home)) && there.count() as u64 >= each;
@@ -247,11 +260,11 @@ fn has_only_its_place(context: &Context<'_>, service: &Service, slot: &Slot<'_>)
     places <= service.scaled(replicas) && slot.active().filter_map(|task| nodes.get(&task.node_id)).any(|it| takes(&it))
 }
 
-fn replaced(
+fn replace_for_update(
     context: &Context<'_>,
     service: &Service,
     slot: &Slot<'_>,
-    order: &Order<'_>,
+    order: &StartOrder<'_>,
     ids: IdSource<'_>,
 ) -> Vec<StoreAction> {
     let start_first = starts_first(context, service, slot);
@@ -259,13 +272,13 @@ fn replaced(
     let ended = slot.active().filter(|t| !start_first || t.state() != TaskState::Running);
     let mut unit: Vec<_> = ended.map(|t| shut_down(t, context.now_ns)).collect();
     let waits = !start_first && slot.tasks.iter().any(|t| may_still_run(context.view, t));
-    unit.push(create(order.hold(new(context, service, &slot.place, waits, ids))));
+    unit.push(create(order.hold_if_waiting(new(context, service, &slot.place, waits, ids))));
     unit
 }
 
 /// The task that comes after `old` in its slot: after a delay if that failed, and not before whatever else may run there
 /// has stopped.
-pub(super) fn replacement(
+pub(super) fn new_replacement_task(
     context: &Context<'_>,
     service: &Service,
     slot: &Slot<'_>,
@@ -275,7 +288,7 @@ pub(super) fn replacement(
     let moved = old.state() <= TaskState::Running || old.state() == TaskState::Orphaned;
     let mut task = new(context, service, &slot.place, true, ids);
     task.job_iteration = old.job_iteration;
-    if service.holds_back() && context.view.is_dirty(service, old) {
+    if service.is_update_held() && context.view.is_dirty(service, old) {
         // An update that waits spreads no further through restarts.
         task.spec.clone_from(&old.spec);
         task.spec_version = old.spec_version;
@@ -299,7 +312,7 @@ pub(super) fn replacement(
     if policy.max_attempts > 0 && is_the_same_again {
         // They may have been recorded by a leader whose clock is ahead.
         task.restarts_ns = counted_restarts(old).into_iter().map(|at| at.min(context.now_ns)).collect();
-        if takes_an_attempt(old) {
+        if counts_as_restart_attempt(old) {
             task.restarts_ns.push(context.now_ns);
         }
     }
@@ -308,13 +321,13 @@ pub(super) fn replacement(
 
 /// Releases a waiting task once its delay is over, its predecessors have stopped or timed out, and its service's
 /// dependencies are met.
-fn release(
+fn release_waiting_task(
     context: &Context<'_>,
     task: &Task,
-    Given { stopping_ns, order, occupant, .. }: Given<'_>,
+    SlotInputs { stopping_ns, order, occupant, .. }: SlotInputs<'_>,
     decision: &mut Decision,
 ) -> Option<StoreAction> {
-    if let Some(reason) = order.reason().filter(|_| !task.waits_for.is_empty()) {
+    if let Some(reason) = order.wait_reason().filter(|_| !task.waits_for.is_empty()) {
         let waits_for = reason.to_owned();
         return (waits_for != task.waits_for).then(|| update(Task { waits_for, ..task.clone() }));
     }

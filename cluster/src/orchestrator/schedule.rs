@@ -6,19 +6,24 @@ use skep_common::duration::SECOND_NS;
 use super::{Context, task};
 use crate::api::StoreAction;
 use crate::model::calendar::Calendar;
-use crate::model::{Overlap, Place, Service, Task, TaskState};
+use crate::model::{Overlap, Service, Task, TaskSlot, TaskState};
 use crate::reconciler::{Decision, IdSource};
 use crate::store::update;
 
 /// The most that a run may start late, for example after a leader failure. Beyond that it is missed.
-const LATE_MAX_NS: i64 = 300 * SECOND_NS;
+const START_DEADLINE_NS: i64 = 300 * SECOND_NS;
 /// The clocks of two managers that are further apart are not both right.
 const CLOCK_ERROR_MAX_NS: i64 = 3600 * SECOND_NS;
 /// Pause before this leader tries again to read its time zones.
 const RETRY_NS: i64 = 60 * SECOND_NS;
 
 /// Starts the run of a scheduled service that is due; false: none is.
-pub(crate) fn start_due(context: &Context<'_>, service: &Service, ids: IdSource<'_>, decision: &mut Decision) -> bool {
+pub(crate) fn start_due_run(
+    context: &Context<'_>,
+    service: &Service,
+    ids: IdSource<'_>,
+    decision: &mut Decision,
+) -> bool {
     let (Some(schedule), Some(status)) = (&service.spec.schedule, service.job_status) else { return false };
     let now_ns = context.now_ns;
     let planned_ns = status.next_execution_ns;
@@ -36,21 +41,22 @@ pub(crate) fn start_due(context: &Context<'_>, service: &Service, ids: IdSource<
             return false;
         }
     };
-    let due = Due::of(&calendar, if is_wrong { calendar.after(now_ns) } else { Some(planned_ns) }, now_ns);
+    let due =
+        DueRuns::compute(&calendar, if is_wrong { calendar.next_after(now_ns) } else { Some(planned_ns) }, now_ns);
     let mut started = service.clone();
     let mut unit = Vec::new();
     let mut miss = |due_ns: i64, until_ns: i64, reason: &str| {
-        let has_more = calendar.after(due_ns).is_some_and(|next| next < until_ns);
+        let has_more = calendar.next_after(due_ns).is_some_and(|next| next < until_ns);
         let more =
-            if has_more { format!(", and each time before {}", calendar.shown(until_ns)) } else { String::new() };
-        let reason = format!("due at {}{more}: {reason}", calendar.shown(due_ns));
-        unit.push(missed_run(context, service, due_ns, &reason, &mut *ids));
+            if has_more { format!(", and each time before {}", calendar.format_time(until_ns)) } else { String::new() };
+        let reason = format!("due at {}{more}: {reason}", calendar.format_time(due_ns));
+        unit.push(create_missed_run_task(context, service, due_ns, &reason, &mut *ids));
     };
     if !is_wrong && due.run != Some(planned_ns) {
         miss(planned_ns, due.run.unwrap_or(now_ns), "no manager led the swarm to start it");
     }
     match due.run {
-        Some(due_ns) if schedule.overlap == Overlap::Forbid && context.view.has_run_under_way(service) => {
+        Some(due_ns) if schedule.overlap == Overlap::Forbid && context.view.has_job_run_in_progress(service) => {
             miss(due_ns, due_ns, "the last run was not over");
         }
         Some(_) => started.start_job(now_ns),
@@ -66,30 +72,36 @@ pub(crate) fn start_due(context: &Context<'_>, service: &Service, ids: IdSource<
 
 /// What a schedule asks for at a time.
 #[derive(Debug, PartialEq, Eq)]
-struct Due {
+struct DueRuns {
     /// The run to start, by the time at which it was due.
     run: Option<i64>,
     /// The first that is still to come.
     next: i64,
 }
 
-impl Due {
+impl DueRuns {
     /// `first` is the first time that was not looked at yet.
-    fn of(calendar: &Calendar, first: Option<i64>, now_ns: i64) -> Self {
-        let in_time = now_ns - LATE_MAX_NS;
-        let mut next = first.filter(|first| *first > in_time).or_else(|| calendar.after(in_time));
+    fn compute(calendar: &Calendar, first: Option<i64>, now_ns: i64) -> Self {
+        let in_time = now_ns - START_DEADLINE_NS;
+        let mut next = first.filter(|first| *first > in_time).or_else(|| calendar.next_after(in_time));
         let mut run = None;
         while let Some(time) = next.filter(|time| *time <= now_ns) {
             run = Some(time);
-            next = calendar.after(time);
+            next = calendar.next_after(time);
         }
         Self { run, next: next.unwrap_or(i64::MAX) }
     }
 }
 
 /// Records a missed run as a task that has already ended.
-fn missed_run(context: &Context<'_>, service: &Service, due_ns: i64, reason: &str, ids: IdSource<'_>) -> StoreAction {
-    let mut trace = task::new(context, service, &Place::Slot(1), false, ids);
+fn create_missed_run_task(
+    context: &Context<'_>,
+    service: &Service,
+    due_ns: i64,
+    reason: &str,
+    ids: IdSource<'_>,
+) -> StoreAction {
+    let mut trace = task::new(context, service, &TaskSlot::Slot(1), false, ids);
     trace.job_iteration = None;
     trace.desired_state = TaskState::Shutdown;
     trace.status.state = TaskState::Missed;
@@ -100,7 +112,7 @@ fn missed_run(context: &Context<'_>, service: &Service, due_ns: i64, reason: &st
 }
 
 /// A task that got no node before the next run was due.
-pub(crate) fn missed(task: &Task, now_ns: i64) -> StoreAction {
+pub(crate) fn mark_missed(task: &Task, now_ns: i64) -> StoreAction {
     let mut missed = task.advanced(TaskState::Missed, "missed", now_ns).unwrap_or_else(|| task.clone());
     let reason = if task.status.err.is_empty() { "no suitable node" } else { &task.status.err };
     missed.status.err = format!("not started before the next run was due: {reason}");

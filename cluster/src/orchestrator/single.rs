@@ -11,11 +11,11 @@ use std::sync::Arc;
 use skep_common::duration::{SECOND_NS, nanoseconds};
 
 use super::Context;
-use crate::model::{Place, Service, Task, TaskState};
+use crate::model::{Service, Task, TaskSlot, TaskState};
 use crate::store::View;
 
 /// How long the record of a task on a removed node is retained: longer than any node runs it without a leader.
-const REMEMBERED_NS: i64 = 3600 * SECOND_NS;
+const ORPHAN_RETENTION_NS: i64 = 3600 * SECOND_NS;
 
 /// A former task of a place that may still run.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,18 +27,18 @@ pub(super) struct Occupant {
 }
 
 /// The places of a service that are not free for another task yet; none of one whose tasks may run side by side.
-pub(super) fn occupied(context: &Context<'_>, service: &Service) -> BTreeMap<Place, Occupant> {
-    let mut places: BTreeMap<Place, Occupant> = BTreeMap::new();
+pub(super) fn occupied_slots(context: &Context<'_>, service: &Service) -> BTreeMap<TaskSlot, Occupant> {
+    let mut places: BTreeMap<TaskSlot, Occupant> = BTreeMap::new();
     if !service.spec.task.single {
         return places;
     }
-    for task in context.view.tasks_of_service(&service.id).chain(of_namesakes(context.view, service)) {
-        if let Some(mut occupant) = occupant(context, task) {
+    for task in context.view.tasks_of_service(&service.id).chain(tasks_of_removed_namesakes(context.view, service)) {
+        if let Some(mut occupant) = as_occupant(context, task) {
             if task.service_id != service.id {
                 // The end of another service's task does not trigger reconciliation of this one, so poll.
                 occupant.until_ns = occupant.until_ns.min(context.now_ns.saturating_add(SECOND_NS));
             }
-            let last = places.entry(task.place()).or_insert_with(|| occupant.clone());
+            let last = places.entry(task.task_slot()).or_insert_with(|| occupant.clone());
             *last = occupant.max(last.clone());
         }
     }
@@ -46,13 +46,14 @@ pub(super) fn occupied(context: &Context<'_>, service: &Service) -> BTreeMap<Pla
 }
 
 /// The remaining `--single` tasks of removed services with the same name.
-fn of_namesakes<'a>(view: &'a View, service: &'a Service) -> impl Iterator<Item = &'a Arc<Task>> {
-    let removed = view.services_of_tasks().filter(|id| view.services().get(*id).is_none_or(|it| it.pending_delete));
+fn tasks_of_removed_namesakes<'a>(view: &'a View, service: &'a Service) -> impl Iterator<Item = &'a Arc<Task>> {
+    let removed =
+        view.service_ids_with_tasks().filter(|id| view.services().get(*id).is_none_or(|it| it.pending_delete));
     let tasks = removed.flat_map(|id| view.tasks_of_service(id));
     tasks.filter(|task| task.spec.single && task.service_annotations.name == service.name())
 }
 
-fn occupant(context: &Context<'_>, task: &Task) -> Option<Occupant> {
+fn as_occupant(context: &Context<'_>, task: &Task) -> Option<Occupant> {
     let was_let_go = !(task.is_wanted() && task.desired_state == TaskState::Ready);
     let may_run = task.is_on_its_node() || task.state() == TaskState::Orphaned;
     if !was_let_go || !may_run || task.node_id.is_empty() {
@@ -60,7 +61,7 @@ fn occupant(context: &Context<'_>, task: &Task) -> Option<Occupant> {
     }
     let (since_ns, name) = match context.view.nodes().get(&task.node_id) {
         // It may never have been told to stop the task by itself, and the managers give that up after a day only.
-        Some(node) if node.is_down() && !task.is_let_go_alone() && task.state() != TaskState::Orphaned => {
+        Some(node) if node.is_down() && !task.stops_on_lease_expiry() && task.state() != TaskState::Orphaned => {
             let name = node.hostname();
             let reason = format!("waits until node {name} answers or is removed: it may run the task before it still");
             return Some(Occupant { until_ns: i64::MAX, reason });
@@ -72,7 +73,7 @@ fn occupant(context: &Context<'_>, task: &Task) -> Option<Occupant> {
         None if task.state() == TaskState::Orphaned => (task.applied_at_ns(), task.node_id.as_str()),
         None => (context.now_ns, task.node_id.as_str()),
     };
-    let alone_ns = nanoseconds(context.timing.single_over()).saturating_add(task.spec.grace_ns());
+    let alone_ns = nanoseconds(context.timing.self_fence_deadline()).saturating_add(task.spec.grace_ns());
     let until_ns = since_ns.max(context.leads_since_ns).saturating_add(alone_ns);
     let reason = format!("waits until node {name} has surely stopped the task before it");
     (until_ns > context.now_ns).then_some(Occupant { until_ns, reason })
@@ -80,11 +81,11 @@ fn occupant(context: &Context<'_>, task: &Task) -> Option<Occupant> {
 
 /// Until when an ended task must be retained because its node may not know that it ended, in nanoseconds since the
 /// epoch.
-pub(super) fn remembered_until_ns(view: &View, task: &Task) -> Option<i64> {
+pub(super) fn retained_until_ns(view: &View, task: &Task) -> Option<i64> {
     let has_service = || view.services().get(&task.service_id).is_some_and(|service| !service.pending_delete);
     // One of the same name may follow a service that was removed.
     let is_remembered = task.spec.single
         && task.state() == TaskState::Orphaned
         && (has_service() || !view.nodes().contains_key(&task.node_id));
-    is_remembered.then(|| task.applied_at_ns().saturating_add(REMEMBERED_NS))
+    is_remembered.then(|| task.applied_at_ns().saturating_add(ORPHAN_RETENTION_NS))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use skep_common::duration::SECOND_NS;
 
-use crate::model::{Place, Service, Task, TaskState};
+use crate::model::{Service, Task, TaskSlot, TaskState};
 use crate::store::View;
 
 /// How long a replacement waits for the old task to stop, at least.
@@ -17,7 +17,7 @@ const STOP_MARGIN_NS: i64 = 35 * SECOND_NS;
 #[derive(Debug, Clone)]
 pub(crate) struct Slot<'a> {
     /// Which.
-    pub place: Place,
+    pub place: TaskSlot,
     /// Oldest first, but for one: of several that are meant to run, those that are as the service wants them come last.
     /// Never empty; without those that are to be removed.
     pub tasks: Vec<&'a Task>,
@@ -30,12 +30,12 @@ impl<'a> Slot<'a> {
     }
 
     /// The task that stands for the slot: the last active one, else the newest.
-    pub(crate) fn head(&self) -> Option<&'a Task> {
+    pub(crate) fn current_task(&self) -> Option<&'a Task> {
         self.active().next_back().or_else(|| self.tasks.last().copied())
     }
 
     /// The tasks of each of a job's iterations, the earliest first; before them those of none.
-    pub(crate) fn by_iteration(self) -> Vec<Self> {
+    pub(crate) fn split_by_iteration(self) -> Vec<Self> {
         let mut iterations: BTreeMap<Option<u64>, Vec<&'a Task>> = BTreeMap::new();
         for task in self.tasks {
             iterations.entry(task.job_iteration).or_default().push(task);
@@ -44,10 +44,10 @@ impl<'a> Slot<'a> {
     }
 
     /// Whether no node takes its task, and it has no room to return to: it never ran, or ran on a node that takes no tasks now.
-    pub(crate) fn has_no_room(&self, view: &View) -> bool {
+    pub(crate) fn is_unschedulable(&self, view: &View) -> bool {
         let is_refused = |task: &Task| task.state() == TaskState::Pending && !task.status.err.is_empty();
         let last_node = self.tasks.iter().rfind(|task| task.has_started()).and_then(|task| view.node_of(task));
-        self.head().is_some_and(is_refused) && last_node.is_none_or(|node| !node.may_take_tasks())
+        self.current_task().is_some_and(is_refused) && last_node.is_none_or(|node| !node.may_take_tasks())
     }
 
     /// Whether some task of it runs and is meant to.
@@ -57,10 +57,10 @@ impl<'a> Slot<'a> {
 }
 
 /// The slots of a service in the order of their places.
-pub(crate) fn of_service<'a>(view: &'a View, service: &Service) -> Vec<Slot<'a>> {
-    let mut slots: BTreeMap<Place, Vec<&'a Task>> = BTreeMap::new();
+pub(crate) fn service_slots<'a>(view: &'a View, service: &Service) -> Vec<Slot<'a>> {
+    let mut slots: BTreeMap<TaskSlot, Vec<&'a Task>> = BTreeMap::new();
     for task in view.tasks_of_service(&service.id).filter(|t| t.desired_state < TaskState::Remove) {
-        slots.entry(task.place()).or_default().push(task);
+        slots.entry(task.task_slot()).or_default().push(task);
     }
     let fits = |task: &Task| !view.is_dirty(service, task);
     slots
@@ -83,12 +83,12 @@ pub(crate) fn may_still_run(view: &View, task: &Task) -> bool {
 
 /// Places of the service in which a task is being stopped, with the nanoseconds that this may take; the tasks of slots
 /// that were scaled away, and may be wanted again, are among them.
-pub(crate) fn stopping(view: &View, service: &Service) -> BTreeMap<Place, i64> {
+pub(crate) fn stopping_slots(view: &View, service: &Service) -> BTreeMap<TaskSlot, i64> {
     let mut places = BTreeMap::new();
     for task in view.tasks_of_service(&service.id).filter(|t| !t.is_wanted() && may_still_run(view, t)) {
         let longest = task.spec.drain_ns().saturating_add(task.spec.grace_ns());
         let wait = STOP_WAIT_NS.max(longest.saturating_add(STOP_MARGIN_NS));
-        let longest = places.entry(task.place()).or_insert(wait);
+        let longest = places.entry(task.task_slot()).or_insert(wait);
         *longest = wait.max(*longest);
     }
     places
@@ -117,10 +117,10 @@ mod tests {
             let mut view = View::default();
             let actions = vec![create(Node { id: "n".into(), ..Node::default() }), create(task)];
             view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
-            let stopping = stopping(&view, &Service { id: "s".into(), ..Service::default() });
+            let stopping = stopping_slots(&view, &Service { id: "s".into(), ..Service::default() });
             stopping.into_values().map(|wait| wait / SECOND_NS).collect::<Vec<_>>()
         };
         assert_eq!((wait(5), wait(600)), (vec![60], vec![645]));
-        assert!(STOP_MARGIN_NS > skep_common::duration::nanoseconds(crate::timing::Timing::default().drained()));
+        assert!(STOP_MARGIN_NS > skep_common::duration::nanoseconds(crate::timing::Timing::default().drain_timeout()));
     }
 }

@@ -3,19 +3,19 @@
 use super::Context;
 use crate::api::StoreAction;
 use crate::model::{
-    Annotations, Endpoint, EndpointSpec, NodeId, Place, Service, Task, TaskId, TaskState, TaskStatus, ports_fit,
+    Annotations, Endpoint, EndpointSpec, NodeId, Service, Task, TaskId, TaskSlot, TaskState, TaskStatus, ports_match,
 };
 use crate::reconciler::IdSource;
 use crate::store::create as store_create;
 
 /// A new task with the service's current specification. With `waits`, or if it is `--single`, it stays READY until the
 /// orchestrator releases it.
-pub(crate) fn new(context: &Context<'_>, service: &Service, place: &Place, waits: bool, ids: IdSource<'_>) -> Task {
+pub(crate) fn new(context: &Context<'_>, service: &Service, place: &TaskSlot, waits: bool, ids: IdSource<'_>) -> Task {
     let id = TaskId::from(ids());
     let spec = &service.spec;
     let (slot, node_id, place) = match place {
-        Place::Slot(number) => (*number, NodeId::default(), number.to_string()),
-        Place::Node(node) => (0, node.clone(), node.to_string()),
+        TaskSlot::Slot(number) => (*number, NodeId::default(), number.to_string()),
+        TaskSlot::Node(node) => (0, node.clone(), node.to_string()),
     };
     Task {
         annotations: Annotations { name: format!("{}.{place}.{id}", spec.annotations.name), ..Annotations::default() },
@@ -28,7 +28,7 @@ pub(crate) fn new(context: &Context<'_>, service: &Service, place: &Place, waits
         service_annotations: spec.annotations.clone(),
         status: TaskStatus::created(context.now_ns),
         desired_state: if waits || spec.task.single { TaskState::Ready } else { TaskState::Running },
-        endpoint: endpoint(service),
+        endpoint: task_endpoint(service),
         made_at_version: context.view.version(),
         job_iteration: service.job_iteration(),
         default_log_driver: context.view.cluster().and_then(|cluster| cluster.spec.log_driver.clone()),
@@ -42,9 +42,9 @@ pub(crate) fn create(task: Task) -> StoreAction {
 }
 
 /// The service's endpoint with the ports allocated so far. The allocator fills in the rest.
-fn endpoint(service: &Service) -> Endpoint {
+fn task_endpoint(service: &Service) -> Endpoint {
     let EndpointSpec { mode, ports, .. } = service.spec.endpoint.clone();
     let given = service.allocated_ports();
-    let ports = if ports_fit(&ports, given) { given.to_vec() } else { ports };
+    let ports = if ports_match(&ports, given) { given.to_vec() } else { ports };
     Endpoint { mode, ports, virtual_ips: Vec::new() }
 }

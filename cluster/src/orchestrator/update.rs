@@ -10,8 +10,9 @@ use skep_common::duration::{self, SECOND_NS};
 use super::Context;
 use super::slots::Slot;
 use crate::model::{
-    MONITOR_DEFAULT_NS, NetworkId, Phase, Place, RESTART_DELAY_DEFAULT_NS, Service, Task, TaskState,
-    UPDATE_IN_PROGRESS, UpdateConfig, UpdateFailureAction, UpdateState, UpdateStatus, renewed, replaces,
+    MONITOR_DEFAULT_NS, NetworkId, Phase, RESTART_DELAY_DEFAULT_NS, Service, Task, TaskSlot, TaskState,
+    UPDATE_IN_PROGRESS, UpdateConfig, UpdateFailureAction, UpdateState, UpdateStatus, requires_replacement,
+    updated_in_place,
 };
 use crate::reconciler::Decision;
 use crate::store::View;
@@ -25,14 +26,14 @@ pub(crate) fn plan(
     service: &Service,
     slots: &[Slot<'_>],
     decision: &mut Decision,
-) -> (BTreeSet<Place>, Option<Service>) {
-    let slots = || slots.iter().filter(|slot| !is_passed_over(context, service, slot));
-    let dirty = |slot: &Slot<'_>| slot.head().is_some_and(|task| context.view.is_dirty(service, task));
+) -> (BTreeSet<TaskSlot>, Option<Service>) {
+    let slots = || slots.iter().filter(|slot| !is_update_deferred(context, service, slot));
+    let dirty = |slot: &Slot<'_>| slot.current_task().is_some_and(|task| context.view.is_dirty(service, task));
     match service.phase() {
         Phase::Paused if service.update_state() == UpdateState::Canary => {
             // Slots, including canaries, come and go while it waits. Keep the count current for the user who decides on
             // promotion.
-            let updated = slots().filter(|slot| slot.head().is_some() && !dirty(slot)).count();
+            let updated = slots().filter(|slot| slot.current_task().is_some() && !dirty(slot)).count();
             (BTreeSet::new(), awaiting_promotion(service, updated, slots().count()))
         }
         Phase::Paused => (BTreeSet::new(), None),
@@ -52,12 +53,12 @@ pub(crate) fn plan(
         }
         Phase::Idle => (BTreeSet::new(), completed_in_place(context, service)),
         Phase::Active { config, rollback } => {
-            let progress: Vec<Progress<'_>> =
-                slots().map(|slot| Progress::of(context, service, slot, &config, dirty(slot))).collect();
-            if let Some(changed) = after_failure(context, service, &progress, &config, rollback) {
+            let progress: Vec<SlotProgress<'_>> =
+                slots().map(|slot| SlotProgress::evaluate(context, service, slot, &config, dirty(slot))).collect();
+            if let Some(changed) = apply_failure_action(context, service, &progress, &config, rollback) {
                 return (BTreeSet::new(), Some(changed));
             }
-            advance(context, service, &progress, &config, rollback, decision)
+            choose_next_slots(context, service, &progress, &config, rollback, decision)
         }
     }
 }
@@ -69,7 +70,8 @@ fn completed_in_place(context: &Context<'_>, service: &Service) -> Option<Servic
     let is_in_place = previous.mode == service.spec.mode
         && (previous.task != service.spec.task || previous.endpoint != service.spec.endpoint);
     let mut tasks = context.view.tasks_of_service(&service.id).filter(|task| task.is_wanted());
-    let is_applied = tasks.all(|task| task.is_up() && renewed(service, task, context.view.node_of(task)).is_none());
+    let is_applied =
+        tasks.all(|task| task.is_up() && updated_in_place(service, task, context.view.node_of(task)).is_none());
     let status = UpdateStatus {
         state: UpdateState::Completed,
         started_at_ns: context.now_ns,
@@ -83,18 +85,20 @@ fn completed_in_place(context: &Context<'_>, service: &Service) -> Option<Servic
 
 /// Whether the slot's next task can run on only one node, which accepts no tasks. The slot is updated when the node
 /// accepts them again.
-pub(super) fn is_passed_over(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
-    let Some(node) = service.only_node(&slot.place).and_then(|id| context.view.nodes().get(id)) else { return false };
-    if matches!(slot.place, Place::Node(_)) || slot.is_running() {
-        return service.passes_over(&slot.place, node);
+pub(super) fn is_update_deferred(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
+    let Some(node) = service.required_node(&slot.place).and_then(|id| context.view.nodes().get(id)) else {
+        return false;
+    };
+    if matches!(slot.place, TaskSlot::Node(_)) || slot.is_running() {
+        return service.update_skips_slot(&slot.place, node);
     }
     // Where nothing runs, it is a new task that waits for the node.
     let waits = |task: &Task| task.state() == TaskState::Pending && !context.view.is_dirty(service, task);
-    !node.may_take_tasks() && slot.head().is_some_and(waits)
+    !node.may_take_tasks() && slot.current_task().is_some_and(waits)
 }
 
 /// How far the update has come in one slot.
-struct Progress<'a> {
+struct SlotProgress<'a> {
     slot: &'a Slot<'a>,
     dirty: bool,
     attempted: bool,
@@ -110,20 +114,20 @@ struct Progress<'a> {
     settled_at: Option<i64>,
 }
 
-impl<'a> Progress<'a> {
-    fn of(
+impl<'a> SlotProgress<'a> {
+    fn evaluate(
         context: &Context<'_>,
         service: &Service,
         slot: &'a Slot<'a>,
         config: &UpdateConfig,
         dirty: bool,
-    ) -> Progress<'a> {
+    ) -> SlotProgress<'a> {
         let since_version = service.update_since_version();
         let monitor = config.monitor_ns.unwrap_or(MONITOR_DEFAULT_NS);
         let watch = if config.delay_ns > monitor { config.delay_ns.saturating_add(SECOND_NS) } else { monitor };
         // A resumed update continues with its earlier attempt while that is still starting.
         let goes_on = !dirty && service.update_state() == UpdateState::Updating;
-        let pending = slot.head().filter(|head| goes_on && head.stands_still_since_ns().is_some());
+        let pending = slot.current_task().filter(|head| goes_on && head.last_progress_ns().is_some());
         let is_attempt = |t: &&Task| t.spec_version >= since_version || pending.is_some_and(|head| head.id == t.id);
         let attempts: Vec<&Task> = slot.tasks.iter().copied().filter(is_attempt).collect();
         let updates = slot.tasks.iter().any(|t| t.spec_version < since_version);
@@ -148,15 +152,15 @@ impl<'a> Progress<'a> {
         // A resumed update replaces no more tasks while its earlier attempts keep failing.
         let heeds_failures =
             service.update_state() == UpdateState::Updating && config.failure_action != UpdateFailureAction::Continue;
-        let head = slot.head().filter(|_| heeds_failures && !dirty && failure.is_none());
-        let doubted = head.and_then(|head| in_doubt(slot, head, monitor, context.now_ns));
+        let head = slot.current_task().filter(|_| heeds_failures && !dirty && failure.is_none());
+        let doubted = head.and_then(|head| suspect_until(slot, head, monitor, context.now_ns));
         let settled_at = if updates { settled_at } else { Some(settled_at.unwrap_or(0)) };
         let is_new = |head: &Task| service.previous_spec.is_some() && head.spec_version > service.previous_spec_version;
-        Progress {
+        SlotProgress {
             slot,
             dirty,
             attempted: !attempts.is_empty(),
-            is_canary: !dirty && (!attempts.is_empty() || slot.head().is_some_and(is_new)),
+            is_canary: !dirty && (!attempts.is_empty() || slot.current_task().is_some_and(is_new)),
             is_doubted: doubted.is_some(),
             failure,
             busy: is_busy.then_some(busy_until).or(doubted),
@@ -172,7 +176,7 @@ impl<'a> Progress<'a> {
 }
 
 /// Whether the head of a slot has failed, or follows one that has and has not run for `monitor` yet; until when, if that is known.
-fn in_doubt(slot: &Slot<'_>, task: &Task, monitor: i64, now_ns: i64) -> Option<Option<i64>> {
+fn suspect_until(slot: &Slot<'_>, task: &Task, monitor: i64, now_ns: i64) -> Option<Option<i64>> {
     let until = task.is_up().then(|| task.status.running_at_ns.saturating_add(monitor));
     // Other limits begin the count of failures anew.
     let is_alike =
@@ -192,13 +196,13 @@ fn failed_early(task: &Task, monitor: i64) -> bool {
 /// When it has failed if it gets no further, in nanoseconds since the epoch.
 pub(super) fn deadline_ns(task: &Task, config: &UpdateConfig) -> Option<i64> {
     let limited = config.progress_deadline_ns > 0;
-    task.stands_still_since_ns().filter(|_| limited).map(|since| since.saturating_add(config.progress_deadline_ns))
+    task.last_progress_ns().filter(|_| limited).map(|since| since.saturating_add(config.progress_deadline_ns))
 }
 
-fn after_failure(
+fn apply_failure_action(
     context: &Context<'_>,
     service: &Service,
-    progress: &[Progress<'_>],
+    progress: &[SlotProgress<'_>],
     config: &UpdateConfig,
     rollback: bool,
 ) -> Option<Service> {
@@ -226,15 +230,16 @@ fn after_failure(
         error => format!("{because}: {}", error.replace("; ", ", ")),
     };
     // A paused node catches up after later changes, and rolling those back would not help.
-    let has_way_back = service.previous_spec.as_ref().is_some_and(|previous| replaces(previous, &service.spec));
+    let has_way_back =
+        service.previous_spec.as_ref().is_some_and(|previous| requires_replacement(previous, &service.spec));
     match config.failure_action {
         UpdateFailureAction::Continue => return None,
         UpdateFailureAction::Rollback if !rollback && has_way_back => {
             let previous = service.previous_spec.take().unwrap_or_default();
             service.spec = previous.clone();
-            let without = give_up_what_is_gone(context.view, &mut service);
-            context.view.close_way_out(&previous, &mut service.spec);
-            context.view.settle_in_place(&mut service.spec.task.container);
+            let without = drop_reassigned_endpoints(context.view, &mut service);
+            context.view.force_update_to_drop_egress(&previous, &mut service.spec);
+            context.view.restrict_in_place_updates(&mut service.spec.task.container);
             service.previous_spec_version = 0;
             service.spec_version = context.view.version() + 1;
             let message = format!("{ROLLED_BACK}{because}{without}");
@@ -261,17 +266,17 @@ fn after_failure(
 
 /// Drops from a rolled-back service the ports and virtual IPs that have since been assigned elsewhere; otherwise none
 /// of its tasks could start. Returns text for the status message.
-fn give_up_what_is_gone(view: &View, service: &mut Service) -> String {
+fn drop_reassigned_endpoints(view: &View, service: &mut Service) -> String {
     let Service { id, spec, .. } = service;
     let others = || view.services().values().filter(|other| other.id != *id);
     let mut said = String::new();
     spec.endpoint.ports.retain(|port| {
-        let Some(other) = others().find(|other| other.port_against(port).is_some()) else { return true };
+        let Some(other) = others().find(|other| other.conflicting_port(port).is_some()) else { return true };
         said += &format!("; service {} has its port {} now", other.name(), port.published_port);
         false
     });
     for network in spec.task.networks.iter_mut().filter(|network| !network.virtual_address.is_empty()) {
-        if let Some(holder) = holder(view, id.as_str(), &network.target, &network.virtual_address) {
+        if let Some(holder) = describe_address_owner(view, id.as_str(), &network.target, &network.virtual_address) {
             said += &format!("; {holder} has its address {} now", network.virtual_address);
             network.virtual_address.clear();
         }
@@ -280,7 +285,7 @@ fn give_up_what_is_gone(view: &View, service: &mut Service) -> String {
 }
 
 /// Describes the object that holds an address of a network, ignoring the virtual IP of the service `own`.
-fn holder(view: &View, own: &str, network: &NetworkId, address: &str) -> Option<String> {
+fn describe_address_owner(view: &View, own: &str, network: &NetworkId, address: &str) -> Option<String> {
     let is_it = |on: &NetworkId, other: &str| on == network && other.split('/').next() == address.split('/').next();
     let mut others = view.services().values().filter(|other| other.id.as_str() != own);
     if let Some(other) = others.find(|it| it.virtual_ips().iter().any(|vip| is_it(&vip.network_id, &vip.address))) {
@@ -299,14 +304,14 @@ fn holder(view: &View, own: &str, network: &NetworkId, address: &str) -> Option<
     Some(format!("container {}", lent.container_name))
 }
 
-fn advance(
+fn choose_next_slots(
     context: &Context<'_>,
     service: &Service,
-    progress: &[Progress<'_>],
+    progress: &[SlotProgress<'_>],
     config: &UpdateConfig,
     rollback: bool,
     decision: &mut Decision,
-) -> (BTreeSet<Place>, Option<Service>) {
+) -> (BTreeSet<TaskSlot>, Option<Service>) {
     let mut places = match usize::try_from(config.parallelism) {
         // Unlimited parallelism would replace all the tasks that still work.
         Ok(0) if progress.iter().any(|p| p.is_doubted) => 0,
@@ -320,9 +325,9 @@ fn advance(
         }
     }
     // What does not run anyway goes first; what failed before goes last.
-    let mut waiting: Vec<&Progress<'_>> = progress.iter().filter(|p| p.dirty && p.busy.is_none()).collect();
+    let mut waiting: Vec<&SlotProgress<'_>> = progress.iter().filter(|p| p.dirty && p.busy.is_none()).collect();
     if waiting.is_empty() {
-        return finish(context, service, progress, rollback, decision);
+        return finish_update(context, service, progress, rollback, decision);
     }
     if let Some(canary) = service.canary().filter(|_| !rollback) {
         let made = progress.iter().filter(|p| p.is_canary).count();
@@ -332,11 +337,16 @@ fn advance(
         places = places.min(canary - made);
     }
     // A slot that will find no room this time either would hold up all after it.
-    let fit_again = waiting.iter().filter_map(|p| p.slot.head()).all(|task| {
-        needs_the_same_room(service, task) && context.view.node_of(task).is_none_or(|node| node.may_take_tasks())
+    let fit_again = waiting.iter().filter_map(|p| p.slot.current_task()).all(|task| {
+        has_same_requirements(service, task) && context.view.node_of(task).is_none_or(|node| node.may_take_tasks())
     });
     waiting.sort_by_cached_key(|p| {
-        (p.failure.is_some(), fit_again && p.slot.has_no_room(context.view), p.slot.is_running(), p.slot.place.clone())
+        (
+            p.failure.is_some(),
+            fit_again && p.slot.is_unschedulable(context.view),
+            p.slot.is_running(),
+            p.slot.place.clone(),
+        )
     });
     let mut chosen = BTreeSet::new();
     for each in waiting.into_iter().take(places) {
@@ -350,7 +360,7 @@ fn advance(
 }
 
 /// Whether the service's new tasks have the same node requirements as this one.
-fn needs_the_same_room(service: &Service, task: &Task) -> bool {
+fn has_same_requirements(service: &Service, task: &Task) -> bool {
     let wanted = &service.spec.task;
     task.spec.placement == wanted.placement
         && task.spec.resources.reservations == wanted.resources.reservations
@@ -362,7 +372,7 @@ fn needs_the_same_room(service: &Service, task: &Task) -> bool {
 fn wait_for_promotion(
     context: &Context<'_>,
     service: &Service,
-    progress: &[Progress<'_>],
+    progress: &[SlotProgress<'_>],
     decision: &mut Decision,
 ) -> Option<Service> {
     let canary = || progress.iter().filter(|p| p.is_canary);
@@ -383,13 +393,13 @@ fn awaiting_promotion(service: &Service, updated: usize, slots: usize) -> Option
 }
 
 /// Ends the update when every slot is replaced and has stood the test.
-fn finish(
+fn finish_update(
     context: &Context<'_>,
     service: &Service,
-    progress: &[Progress<'_>],
+    progress: &[SlotProgress<'_>],
     rollback: bool,
     decision: &mut Decision,
-) -> (BTreeSet<Place>, Option<Service>) {
+) -> (BTreeSet<TaskSlot>, Option<Service>) {
     if progress.iter().any(|p| p.dirty || p.settled_at.is_none()) {
         return (BTreeSet::new(), None);
     }

@@ -7,20 +7,20 @@ use itertools::Itertools;
 
 use super::slots::Slot;
 use super::{Context, Plan};
-use crate::model::{Phase, Place, Service, Task};
+use crate::model::{Phase, Service, Task, TaskSlot};
 
 /// The service with corrected volume nodes, if the recorded ones are out of date. A removed node has no volumes.
-pub(super) fn settled(context: &Context<'_>, service: &Service, slots: &[Slot<'_>]) -> Option<Service> {
+pub(super) fn sync_volume_nodes(context: &Context<'_>, service: &Service, slots: &[Slot<'_>]) -> Option<Service> {
     let known = &service.volume_nodes;
     if !service.spec.volume_affinity {
-        let volume_nodes = for_the_way_back(service, slots);
+        let volume_nodes = volume_nodes_for_rollback(service, slots);
         return (volume_nodes != *known).then(|| Service { volume_nodes, ..service.clone() });
     }
     let is_there = |node: &str| context.view.nodes().contains_key(node);
-    let found = slots.iter().filter(|_| service.keeps_to_volumes()).filter_map(|slot| {
-        let Place::Slot(number) = slot.place else { return None };
+    let found = slots.iter().filter(|_| service.has_volume_affinity()).filter_map(|slot| {
+        let TaskSlot::Slot(number) = slot.place else { return None };
         let is_known = known.get(&number).is_some_and(|node| is_there(node));
-        let last = writers(slot).filter(|_| !is_known).find(|task| is_there(&task.node_id))?;
+        let last = volume_writers(slot).filter(|_| !is_known).find(|task| is_there(&task.node_id))?;
         Some((number, last.node_id.to_string()))
     });
     // A machine that has joined again still has its volumes.
@@ -36,17 +36,17 @@ pub(super) fn settled(context: &Context<'_>, service: &Service, slots: &[Slot<'_
 }
 
 /// The slots that have volumes, those that were in use last first: what the others have is out of date.
-pub(super) fn latest_first(service: &Service) -> impl Iterator<Item = u64> {
+pub(super) fn volume_slots_by_recency(service: &Service) -> impl Iterator<Item = u64> {
     let known = &service.volume_nodes;
     service.volume_order.iter().filter(move |slot| known.contains_key(*slot)).chain(known.keys()).copied().unique()
 }
 
 /// The service with the slots of `plan` ahead of those that are given up, unless it has them there.
-pub(super) fn reordered(service: &Service, plan: &Plan<'_>) -> Option<Service> {
-    let mut volume_order: Vec<u64> = latest_first(service).collect();
+pub(super) fn sync_volume_order(service: &Service, plan: &Plan<'_>) -> Option<Service> {
+    let mut volume_order: Vec<u64> = volume_slots_by_recency(service).collect();
     if !volume_order.is_empty() {
-        let used: BTreeSet<&Place> = plan.kept.iter().map(|slot| &slot.place).chain(&plan.create).collect();
-        volume_order.sort_by_key(|slot| !used.contains(&Place::Slot(*slot)));
+        let used: BTreeSet<&TaskSlot> = plan.kept.iter().map(|slot| &slot.place).chain(&plan.create).collect();
+        volume_order.sort_by_key(|slot| !used.contains(&TaskSlot::Slot(*slot)));
     }
     if volume_order.is_sorted() {
         volume_order.clear();
@@ -55,19 +55,19 @@ pub(super) fn reordered(service: &Service, plan: &Plan<'_>) -> Option<Service> {
 }
 
 /// The tasks of a slot that may have written to its volumes, the newest first.
-fn writers<'a>(slot: &Slot<'a>) -> impl Iterator<Item = &'a Task> {
+fn volume_writers<'a>(slot: &Slot<'a>) -> impl Iterator<Item = &'a Task> {
     slot.tasks.iter().rev().copied().filter(|task| task.has_started() && task.spec.has_volumes())
 }
 
 /// The volume nodes to keep in case the change that turned affinity off is rolled back. Once that update is complete,
 /// volumes that a task has written since take precedence.
-fn for_the_way_back(service: &Service, slots: &[Slot<'_>]) -> BTreeMap<u64, String> {
+fn volume_nodes_for_rollback(service: &Service, slots: &[Slot<'_>]) -> BTreeMap<u64, String> {
     if !service.previous_spec.as_ref().is_some_and(|previous| previous.volume_affinity) {
         return BTreeMap::new();
     }
     let mut known = service.volume_nodes.clone();
     for slot in slots.iter().filter(|_| service.phase() == Phase::Idle) {
-        if let (Place::Slot(number), Some(last)) = (&slot.place, writers(slot).next())
+        if let (TaskSlot::Slot(number), Some(last)) = (&slot.place, volume_writers(slot).next())
             && known.get(number).is_some_and(|node| last.node_id != node.as_str())
         {
             known.remove(number);

@@ -12,20 +12,20 @@ use serde::de::DeserializeOwned;
 
 /// The encoding to write. Both are always readable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum Codec {
     Json,
     Packed,
 }
 
-impl Form {
+impl Codec {
     /// What a manager that knows this level of the swarm's state can read.
-    pub(super) fn of_level(level: u32) -> Self {
+    pub(super) fn for_level(level: u32) -> Self {
         if level > 0 { Self::Packed } else { Self::Json }
     }
 
     /// # Errors
     /// If the value cannot be written in this form.
-    pub(super) fn write<T: Serialize>(self, value: &T) -> Result<Vec<u8>, io::Error> {
+    pub(super) fn encode<T: Serialize>(self, value: &T) -> Result<Vec<u8>, io::Error> {
         match self {
             Self::Json => Ok(serde_json::to_vec(value)?),
             Self::Packed => rmp_serde::to_vec_named(value).map_err(io::Error::other),
@@ -37,7 +37,7 @@ impl Form {
 ///
 /// # Errors
 /// If it was not, or is something else.
-pub(super) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, io::Error> {
+pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, io::Error> {
     // For a struct or enum variant, JSON starts with an ASCII byte and MessagePack does not.
     match bytes.first() {
         Some(first) if !first.is_ascii() => rmp_serde::from_slice(bytes).map_err(io::Error::other),
@@ -47,16 +47,16 @@ pub(super) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, io::Error> {
 
 /// The level of the swarm's state that all managers know, as far as this one has applied the log.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Agreed(Arc<AtomicU32>);
+pub(super) struct AgreedLevel(Arc<AtomicU32>);
 
-impl Agreed {
-    pub(super) fn note(&self, level: u32) {
+impl AgreedLevel {
+    pub(super) fn set(&self, level: u32) {
         self.0.store(level, Ordering::Relaxed);
     }
 
     /// The encoding for the log. It allows a downgrade until all managers are upgraded.
-    pub(super) fn form(&self) -> Form {
-        Form::of_level(self.0.load(Ordering::Relaxed))
+    pub(super) fn codec(&self) -> Codec {
+        Codec::for_level(self.0.load(Ordering::Relaxed))
     }
 }
 
@@ -80,15 +80,15 @@ mod tests {
             entries: entries.collect(),
             leader_commit: None,
         };
-        let [json, packed] = [0, 1].map(|level| Form::of_level(level).write(&request).unwrap());
+        let [json, packed] = [0, 1].map(|level| Codec::for_level(level).encode(&request).unwrap());
         assert!(packed.len() < 100_500 && json.len() > 130_000, "{} {}", packed.len(), json.len());
         for bytes in [json, packed] {
-            let read: AppendEntriesRequest<TypeConfig> = read(&bytes).unwrap();
+            let read: AppendEntriesRequest<TypeConfig> = decode(&bytes).unwrap();
             assert_eq!(
                 (read.vote, read.prev_log_id, &read.entries),
                 (request.vote, request.prev_log_id, &request.entries)
             );
-            assert!(super::read::<AppendEntriesRequest<TypeConfig>>(&bytes[..bytes.len() - 1]).is_err());
+            assert!(super::decode::<AppendEntriesRequest<TypeConfig>>(&bytes[..bytes.len() - 1]).is_err());
         }
     }
 }

@@ -7,25 +7,25 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::codec::Agreed;
-use super::disk_full::is_full;
-use super::files::{FileSystem, OpenFile, context};
-use super::log::Memory;
+use super::codec::AgreedLevel;
+use super::disk_full::is_disk_full;
+use super::files::{FileSystem, OpenFile, file_error};
+use super::log::InMemoryLog;
 use super::record::{self, Record};
 use super::{DiskKey, RaftError};
 
 pub(super) const HEADER: &[u8; 8] = b"SKEPLOG1";
 /// Space reserved for Raft's own writes: votes, and a new leader's first entry.
-const KEPT: u64 = 256 << 10;
+const RESERVED_BYTES: u64 = 256 << 10;
 /// Room is made in steps of so many bytes.
-const STEP: u64 = 1 << 20;
+const PREALLOCATION_STEP: u64 = 1 << 20;
 /// So many zeros behind the records show that none of them was cut off: no record begins with them.
-const SURELY_ROOM: usize = 64;
+const MIN_ZERO_TAIL: usize = 64;
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// What a file's records come to.
-pub(super) struct Content {
-    pub memory: Memory,
+pub(super) struct LogContents {
+    pub memory: InMemoryLog,
     /// Up to here it can be read.
     pub length: usize,
     /// So many records.
@@ -33,11 +33,11 @@ pub(super) struct Content {
     /// The last of them, as it is written.
     pub last: Vec<u8>,
     /// What lies behind them.
-    pub end: End,
+    pub end: TailState,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum TailState {
     /// Nothing, or room.
     Clean,
     /// What a crash has left of a record.
@@ -47,43 +47,43 @@ pub(super) enum End {
 }
 
 /// Reads a whole file, as far as it can be read.
-pub(super) fn read(content: &[u8], key: &DiskKey) -> Content {
-    let mut memory = Memory::default();
+pub(super) fn read(content: &[u8], key: &DiskKey) -> LogContents {
+    let mut memory = InMemoryLog::default();
     if !content.starts_with(HEADER) {
-        return Content { memory, length: 0, number: 0, last: Vec::new(), end: End::Damaged };
+        return LogContents { memory, length: 0, number: 0, last: Vec::new(), end: TailState::Damaged };
     }
     let (mut length, mut number, mut last) = (HEADER.len(), 0, 0..0);
     while let Some((record, size)) = record::read(&content[length..], number, key) {
-        memory.absorb(record);
+        memory.apply_record(record);
         last = length..length + size;
         length += size;
         number += 1;
     }
     let tail = &content[length..];
     let end = match tail.iter().all(|byte| *byte == 0) {
-        true => End::Clean,
-        false if record::is_torn(tail, length, number, key) => End::Torn,
-        false => End::Damaged,
+        true => TailState::Clean,
+        false if record::is_torn(tail, length, number, key) => TailState::Torn,
+        false => TailState::Damaged,
     };
-    Content { memory, length, number, last: content[last].to_vec(), end }
+    LogContents { memory, length, number, last: content[last].to_vec(), end }
 }
 
 /// Reads the file at `path`; `None` if there is none.
 ///
 /// # Errors
 /// If it cannot be read, is damaged, or is gone or shorter than it has been.
-pub(super) fn load(files: &dyn FileSystem, path: &Path, key: &DiskKey) -> Result<Option<Content>, RaftError> {
-    let least = least_length(files, path);
+pub(super) fn load(files: &dyn FileSystem, path: &Path, key: &DiskKey) -> Result<Option<LogContents>, RaftError> {
+    let least = read_synced_length(files, path);
     let bytes = match files.read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return if least == 0 { Ok(None) } else { Err(RaftError::Missing { path: path.to_owned() }) };
         }
-        bytes => bytes.map_err(context("read", path))?,
+        bytes => bytes.map_err(file_error("read", path))?,
     };
     let content = read(&bytes, key);
-    let ends_in_room = content.end == End::Clean && bytes.len() >= content.length + SURELY_ROOM;
+    let ends_in_room = content.end == TailState::Clean && bytes.len() >= content.length + MIN_ZERO_TAIL;
     let is_cut = (bytes.len() as u64) < least && !ends_in_room;
-    if is_cut || content.end == End::Damaged {
+    if is_cut || content.end == TailState::Damaged {
         return Err(RaftError::Corrupt { path: path.to_owned(), offset: content.length as u64 });
     }
     Ok(Some(content))
@@ -95,13 +95,13 @@ pub(super) fn length_path(path: &Path) -> PathBuf {
 }
 
 /// The stored minimum length in bytes; 0 if there is none.
-fn least_length(files: &dyn FileSystem, path: &Path) -> u64 {
+fn read_synced_length(files: &dyn FileSystem, path: &Path) -> u64 {
     let text = files.read(&length_path(path)).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     text.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 /// Removes the stored length before the file shrinks. This needs no disk space.
-fn forget_length(files: &dyn FileSystem, path: &Path) -> Result<(), io::Error> {
+fn remove_synced_length(files: &dyn FileSystem, path: &Path) -> Result<(), io::Error> {
     match files.remove(&length_path(path)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         // An earlier removal may not have been synced.
@@ -111,11 +111,11 @@ fn forget_length(files: &dyn FileSystem, path: &Path) -> Result<(), io::Error> {
 
 /// The open file.
 #[derive(Debug)]
-pub(super) struct Disk {
+pub(super) struct LogFile {
     files: Arc<dyn FileSystem>,
     path: PathBuf,
     key: Arc<DiskKey>,
-    agreed: Agreed,
+    agreed: AgreedLevel,
     file: Box<dyn OpenFile>,
     /// Up to here there are records, and behind them zeros.
     length: u64,
@@ -137,7 +137,7 @@ pub(super) struct Disk {
     closed: bool,
 }
 
-impl Disk {
+impl LogFile {
     /// Opens the file at `path`, or makes it.
     ///
     /// # Errors
@@ -146,9 +146,9 @@ impl Disk {
         files: Arc<dyn FileSystem>,
         path: &Path,
         key: Arc<DiskKey>,
-        agreed: Agreed,
-    ) -> Result<(Self, Memory), RaftError> {
-        let Content { memory, length, number, last, end } = match load(files.as_ref(), path, &key)? {
+        agreed: AgreedLevel,
+    ) -> Result<(Self, InMemoryLog), RaftError> {
+        let LogContents { memory, length, number, last, end } = match load(files.as_ref(), path, &key)? {
             Some(content) => content,
             None => {
                 // As a whole, so that a shorter file is never ours.
@@ -156,30 +156,39 @@ impl Disk {
                 read(HEADER, &key)
             }
         };
-        let file = files.open(path, false).map_err(context("open", path))?;
+        let file = files.open(path, false).map_err(file_error("open", path))?;
         let length = length as u64;
-        let mut filled = file.length().map_err(context("measure", path))?;
-        if end == End::Torn {
+        let mut filled = file.length().map_err(file_error("measure", path))?;
+        if end == TailState::Torn {
             let bytes = filled - length;
             tracing::warn!(path = %path.display(), bytes, "dropped an unfinished record at the end of the raft log");
             filled = length;
-            let cut = forget_length(files.as_ref(), path).and_then(|()| file.set_length(length));
-            cut.and_then(|()| file.sync()).map_err(context("truncate", path))?;
+            let cut = remove_synced_length(files.as_ref(), path).and_then(|()| file.set_length(length));
+            cut.and_then(|()| file.sync()).map_err(file_error("truncate", path))?;
         }
         // Where a sync has failed, the system may have it in memory only, and would never write it.
         match file.write(&last, length - last.len() as u64).and_then(|()| file.sync()) {
-            Err(error) if !is_full(&error) => return Err(context("write", path)(error)),
+            Err(error) if !is_disk_full(&error) => return Err(file_error("write", path)(error)),
             _ => {}
         }
         // Of a copy that was being made when the agent was killed.
         let _ = files.remove(&copy_path(path));
         // A failed sync may have left data on disk that reads do not show, because they return the zeros meant to
         // replace it.
-        Ok((Self { length, filled, number, soiled: true, ..Self::of(files, path, key, agreed, file) }, memory))
+        Ok((
+            Self { length, filled, number, soiled: true, ..Self::from_empty_file(files, path, key, agreed, file) },
+            memory,
+        ))
     }
 
     /// A file in which there is nothing yet.
-    fn of(files: Arc<dyn FileSystem>, path: &Path, key: Arc<DiskKey>, agreed: Agreed, file: Box<dyn OpenFile>) -> Self {
+    fn from_empty_file(
+        files: Arc<dyn FileSystem>,
+        path: &Path,
+        key: Arc<DiskKey>,
+        agreed: AgreedLevel,
+        file: Box<dyn OpenFile>,
+    ) -> Self {
         let length = HEADER.len() as u64;
         Self {
             files,
@@ -207,17 +216,17 @@ impl Disk {
         files: Arc<dyn FileSystem>,
         path: &Path,
         key: Arc<DiskKey>,
-        agreed: Agreed,
+        agreed: AgreedLevel,
         records: &[Record],
     ) -> Result<Self, RaftError> {
-        let file = files.open(path, true).map_err(context("create", path))?;
-        let mut disk = Self::of(files, path, key, agreed, file);
-        let written = disk.file.write(HEADER, 0).and_then(|()| records.iter().try_for_each(|r| disk.put(r)));
+        let file = files.open(path, true).map_err(file_error("create", path))?;
+        let mut disk = Self::from_empty_file(files, path, key, agreed, file);
+        let written = disk.file.write(HEADER, 0).and_then(|()| records.iter().try_for_each(|r| disk.write_record(r)));
         match written.and_then(|()| disk.file.sync()) {
             Ok(()) => Ok(disk),
             Err(error) => {
                 let _ = disk.files.remove(path);
-                Err(context("write", path)(error))
+                Err(file_error("write", path)(error))
             }
         }
     }
@@ -232,12 +241,12 @@ impl Disk {
     /// If it is not. The file is then as before, or will be before anything else is written.
     pub(super) fn append(&mut self, record: &Record) -> Result<(), io::Error> {
         self.check_open()?;
-        self.settle()?;
+        self.finish_pending_repairs()?;
         let (length, number) = (self.length, self.number);
-        if let Err(error) = self.put(record).and_then(|()| self.file.sync()) {
+        if let Err(error) = self.write_record(record).and_then(|()| self.file.sync()) {
             (self.length, self.number) = (length, number);
             self.soiled = true;
-            let _ = self.settle();
+            let _ = self.finish_pending_repairs();
             return Err(error);
         }
         if let Some(missed) = &mut self.missed {
@@ -251,8 +260,8 @@ impl Disk {
         Ok(())
     }
 
-    fn put(&mut self, record: &Record) -> Result<(), io::Error> {
-        let bytes = record::encode(record, self.number, &self.key, self.agreed.form())?;
+    fn write_record(&mut self, record: &Record) -> Result<(), io::Error> {
+        let bytes = record::encode(record, self.number, &self.key, self.agreed.codec())?;
         self.file.write(&bytes, self.length)?;
         self.length += bytes.len() as u64;
         self.number += 1;
@@ -265,7 +274,7 @@ impl Disk {
     ///
     /// # Errors
     /// If it still cannot be.
-    fn settle(&mut self) -> Result<(), io::Error> {
+    fn finish_pending_repairs(&mut self) -> Result<(), io::Error> {
         if self.unnamed {
             self.files.sync_directory(self.path.parent().unwrap_or(Path::new("/"))).map_err(|error| error.source)?;
             self.unnamed = false;
@@ -288,7 +297,7 @@ impl Disk {
         });
         if erased.is_err() {
             self.noted = 0;
-            forget_length(self.files.as_ref(), &self.path)?;
+            remove_synced_length(self.files.as_ref(), &self.path)?;
             self.file.set_length(self.length)?;
             self.filled = self.length;
         }
@@ -299,43 +308,43 @@ impl Disk {
     ///
     /// # Errors
     /// If there is no room.
-    pub(super) fn make_room(&mut self, bytes: u64) -> Result<(), io::Error> {
-        let made = self.extend(bytes);
-        if made.as_ref().is_err_and(is_full) {
+    pub(super) fn reserve_space(&mut self, bytes: u64) -> Result<(), io::Error> {
+        let made = self.preallocate_for(bytes);
+        if made.as_ref().is_err_and(is_disk_full) {
             self.lacking = self.lacking.max(Some(bytes));
-        } else if self.lacking.is_some_and(|lacking| self.extend(lacking).is_ok()) {
+        } else if self.lacking.is_some_and(|lacking| self.preallocate_for(lacking).is_ok()) {
             self.lacking = None;
         }
         made
     }
 
     /// Whether there has been no room for an entry since it was asked for.
-    pub(super) fn is_short(&self) -> bool {
+    pub(super) fn is_out_of_space(&self) -> bool {
         self.lacking.is_some()
     }
 
     /// Whether an entry of so many bytes fits, and nothing waits for room.
-    pub(super) fn has_room(&self, bytes: u64) -> bool {
-        !self.is_short() && self.filled >= self.needed(bytes)
+    pub(super) fn has_space_for(&self, bytes: u64) -> bool {
+        !self.is_out_of_space() && self.filled >= self.required_length(bytes)
     }
 
     /// How long the file has to be for an entry of so many bytes, which may have to be written as base64.
-    fn needed(&self, bytes: u64) -> u64 {
-        self.length + 2 * bytes + KEPT
+    fn required_length(&self, bytes: u64) -> u64 {
+        self.length + 2 * bytes + RESERVED_BYTES
     }
 
-    fn extend(&mut self, bytes: u64) -> Result<(), io::Error> {
-        let needed = self.needed(bytes);
+    fn preallocate_for(&mut self, bytes: u64) -> Result<(), io::Error> {
+        let needed = self.required_length(bytes);
         if self.filled >= needed {
             return Ok(());
         }
-        match self.fill(needed + STEP) {
+        match self.fill_with_zeros(needed + PREALLOCATION_STEP) {
             Err(error) if self.filled < needed => Err(error),
             _ => Ok(()),
         }
     }
 
-    fn fill(&mut self, upto: u64) -> Result<(), io::Error> {
+    fn fill_with_zeros(&mut self, upto: u64) -> Result<(), io::Error> {
         while self.filled < upto {
             let missing = usize::try_from(upto - self.filled).unwrap_or(usize::MAX).min(ZEROS.len());
             match self.file.write_some(&ZEROS[..missing], self.filled)? {
@@ -347,8 +356,8 @@ impl Disk {
     }
 
     /// Whether most of the file is purged entries, given that the live ones take `needed` bytes.
-    pub(super) fn is_mostly_gone(&self, needed: u64) -> bool {
-        self.length > 4 * needed + STEP
+    pub(super) fn needs_compaction(&self, needed: u64) -> bool {
+        self.length > 4 * needed + PREALLOCATION_STEP
     }
 
     /// A copy is being made, of what is here now. One at a time.
@@ -356,7 +365,7 @@ impl Disk {
     /// # Errors
     /// If the log is closed.
     pub(super) fn begin_copy(&mut self) -> Result<(), RaftError> {
-        self.check_open().map_err(context("copy", &self.path))?;
+        self.check_open().map_err(file_error("copy", &self.path))?;
         self.missed = Some(Vec::new());
         Ok(())
     }
@@ -377,18 +386,18 @@ impl Disk {
     pub(super) fn end_copy(&mut self, copy: Result<Self, RaftError>) -> Result<(), RaftError> {
         let missed = self.missed.take().unwrap_or_default();
         let mut copy = copy?;
-        let completed = self.check_open().and_then(|()| missed.iter().try_for_each(|record| copy.put(record)));
+        let completed = self.check_open().and_then(|()| missed.iter().try_for_each(|record| copy.write_record(record)));
         self.noted = 0;
         let synced = completed.and_then(|()| copy.file.sync());
-        let synced = synced.and_then(|()| forget_length(self.files.as_ref(), &self.path));
+        let synced = synced.and_then(|()| remove_synced_length(self.files.as_ref(), &self.path));
         if let Err(error) = synced.and_then(|()| self.files.rename(&copy.path, &self.path)) {
             let _ = self.files.remove(&copy.path);
-            return Err(context("replace", &self.path)(error));
+            return Err(file_error("replace", &self.path)(error));
         }
         copy.path.clone_from(&self.path);
         copy.unnamed = true;
         *self = copy;
-        self.settle().map_err(context("sync", &self.path))
+        self.finish_pending_repairs().map_err(file_error("sync", &self.path))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Disk-full handling: Raft's writes are retried until there is space, and the manager reports the condition meanwhile.
 //!
 //! openraft treats any storage error as fatal, but a full disk is recoverable. Writes by users and reconcilers are
-//! rejected before they would block (see [`super::log::Log::make_room`]), so the state stays readable.
+//! rejected before they would block (see [`super::log::Log::reserve_space`]), so the state stays readable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,14 +15,14 @@ use super::files::FileSystem;
 use crate::env::Clock;
 
 /// How often it is tried again.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Tracks which of a member's files lack disk space. Clones share it.
 #[derive(Debug, Clone)]
-pub(super) struct Room {
+pub(super) struct DiskSpace {
     files: Arc<dyn FileSystem>,
     clock: Arc<dyn Clock>,
-    lacking: Arc<Mutex<BTreeSet<(PathBuf, Need)>>>,
+    lacking: Arc<Mutex<BTreeSet<(PathBuf, SpaceNeed)>>>,
     /// Since when raft waits for each file.
     begun: Arc<Mutex<BTreeMap<PathBuf, Instant>>>,
     closing: CancellationToken,
@@ -31,14 +31,14 @@ pub(super) struct Room {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Need {
+enum SpaceNeed {
     /// A write is waiting for space.
     Now,
     /// What is written next would lack it.
     Next,
 }
 
-impl Room {
+impl DiskSpace {
     /// Nothing is lacking yet.
     pub(super) fn new(files: Arc<dyn FileSystem>, clock: Arc<dyn Clock>) -> Self {
         Self {
@@ -60,48 +60,50 @@ impl Room {
     ///
     /// # Errors
     /// If it fails for another reason, or the member is stopped meanwhile.
-    pub(super) async fn write<T, W: Future<Output = Result<T, io::Error>>>(
+    pub(super) async fn write_with_retry<T, W: Future<Output = Result<T, io::Error>>>(
         &self,
         path: &Path,
         work: impl FnMut() -> W,
     ) -> Result<T, io::Error> {
         self.begun.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned(), self.clock.instant());
-        let done = self.write_aside(path, work).await;
+        let done = self.write_in_background(path, work).await;
         self.begun.lock().unwrap_or_else(PoisonError::into_inner).remove(path);
         done
     }
 
-    /// The same where raft goes on meanwhile: however long it takes, it is no [`Self::holdup`].
+    /// The same where raft goes on meanwhile: however long it takes, it is no [`Self::stalled_write_error`].
     ///
     /// # Errors
-    /// As [`Self::write`].
-    pub(super) async fn write_aside<T, W: Future<Output = Result<T, io::Error>>>(
+    /// As [`Self::write_with_retry`].
+    pub(super) async fn write_in_background<T, W: Future<Output = Result<T, io::Error>>>(
         &self,
         path: &Path,
         mut work: impl FnMut() -> W,
     ) -> Result<T, io::Error> {
         loop {
             match work().await {
-                Err(error) if is_full(&error) && !self.closing.is_cancelled() => self.set(path, Need::Now, false),
+                Err(error) if is_disk_full(&error) && !self.closing.is_cancelled() => {
+                    self.set_space_available(path, SpaceNeed::Now, false)
+                }
                 done => {
-                    self.set(path, Need::Now, true);
+                    self.set_space_available(path, SpaceNeed::Now, true);
                     return done;
                 }
             }
             // Cancel safe: both arms only wait.
             tokio::select! {
                 () = self.closing.cancelled() => {}
-                () = self.clock.sleep(AGAIN) => {}
+                () = self.clock.sleep(RETRY_INTERVAL) => {}
             }
         }
     }
 
     /// Whether there is room for what the file at `path` is to take next.
-    pub(super) fn note(&self, path: &Path, found: bool) {
-        self.set(path, Need::Next, found);
+    pub(super) fn record_free_space(&self, path: &Path, found: bool) {
+        self.set_space_available(path, SpaceNeed::Next, found);
     }
 
-    fn set(&self, path: &Path, need: Need, found: bool) {
+    fn set_space_available(&self, path: &Path, need: SpaceNeed, found: bool) {
         let mut lacking = self.lacking.lock().unwrap_or_else(PoisonError::into_inner);
         if found {
             lacking.remove(&(path.to_owned(), need));
@@ -111,16 +113,16 @@ impl Room {
     }
 
     /// The error message, if a file lacks space.
-    pub(super) fn trouble(&self) -> Option<String> {
+    pub(super) fn disk_full_error(&self) -> Option<String> {
         let lacking = self.lacking.lock().unwrap_or_else(PoisonError::into_inner);
-        lacking.first().map(|(path, _)| words(path))
+        lacking.first().map(|(path, _)| disk_full_message(path))
     }
 
     /// In words, why a write has not ended within `limit`, if there is such a one.
-    pub(super) fn holdup(&self, limit: Duration) -> Option<String> {
+    pub(super) fn stalled_write_error(&self, limit: Duration) -> Option<String> {
         let (now, begun) = (self.clock.instant(), self.begun.lock().unwrap_or_else(PoisonError::into_inner));
         let (path, _) = begun.iter().find(|(_, since)| now.saturating_duration_since(**since) >= limit)?;
-        self.trouble().or_else(|| Some(format!("the disk of {} does not answer", path.display())))
+        self.disk_full_error().or_else(|| Some(format!("the disk of {} does not answer", path.display())))
     }
 
     /// Completes when waiting for space has been cancelled.
@@ -140,18 +142,18 @@ impl Room {
     }
 
     /// Why waiting was cancelled.
-    pub(super) fn why_closed(&self) -> &str {
+    pub(super) fn close_reason(&self) -> &str {
         self.failure.get().map_or("this manager stops", String::as_str)
     }
 }
 
 /// The disk-full message for users.
-pub(super) fn words(path: &Path) -> String {
+pub(super) fn disk_full_message(path: &Path) -> String {
     format!("no space left on device at {}", path.display())
 }
 
 /// Whether it is for want of room that something was not written.
-pub(super) fn is_full(error: &io::Error) -> bool {
+pub(super) fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
@@ -160,28 +162,28 @@ mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
     use super::*;
-    use crate::env::HandClock;
+    use crate::env::ManualClock;
     use crate::raft::files::SystemFiles;
 
     #[tokio::test]
     async fn a_write_that_hangs_is_told_of_until_it_ends() {
-        let (clock, limit) = (HandClock::at(0), Duration::from_secs(5));
-        let room = Room::new(Arc::new(SystemFiles::default()), Arc::new(clock.clone()));
+        let (clock, limit) = (ManualClock::starting_at(0), Duration::from_secs(5));
+        let room = DiskSpace::new(Arc::new(SystemFiles::default()), Arc::new(clock.clone()));
         let write = || {
-            assert_eq!(room.holdup(limit), None);
+            assert_eq!(room.stalled_write_error(limit), None);
             clock.advance(limit);
-            std::future::ready(Ok(room.holdup(limit)))
+            std::future::ready(Ok(room.stalled_write_error(limit)))
         };
-        assert_eq!(room.write_aside(Path::new("/snapshot"), write).await.unwrap(), None, "nobody waits for it");
-        let told = room.write(Path::new("/log"), write).await.unwrap();
+        assert_eq!(room.write_in_background(Path::new("/snapshot"), write).await.unwrap(), None, "nobody waits for it");
+        let told = room.write_with_retry(Path::new("/log"), write).await.unwrap();
         assert_eq!(told.as_deref(), Some("the disk of /log does not answer"));
-        assert_eq!(room.holdup(limit), None);
+        assert_eq!(room.stalled_write_error(limit), None);
     }
 
     #[tokio::test]
     async fn what_has_no_room_waits_and_is_told() {
-        let clock = HandClock::at(0);
-        let room = Room::new(Arc::new(SystemFiles::default()), Arc::new(clock.clone()));
+        let clock = ManualClock::starting_at(0);
+        let room = DiskSpace::new(Arc::new(SystemFiles::default()), Arc::new(clock.clone()));
         let tried = Arc::new(AtomicU32::new(0));
         let path = Path::new("/state/log");
         let writing = tokio::spawn({
@@ -191,19 +193,20 @@ mod tests {
                     0 | 1 => Err(io::Error::from(io::ErrorKind::StorageFull)),
                     _ => Ok(7),
                 };
-                room.write(path, write).await
+                room.write_with_retry(path, write).await
             }
         });
         while !writing.is_finished() {
-            if tried.load(Ordering::SeqCst) == 1 && room.trouble().is_some() {
-                assert_eq!(room.trouble().unwrap(), "no space left on device at /state/log");
+            if tried.load(Ordering::SeqCst) == 1 && room.disk_full_error().is_some() {
+                assert_eq!(room.disk_full_error().unwrap(), "no space left on device at /state/log");
             }
-            clock.advance(AGAIN);
+            clock.advance(RETRY_INTERVAL);
             tokio::task::yield_now().await;
         }
         assert_eq!(writing.await.unwrap().unwrap(), 7);
-        assert_eq!(room.trouble(), None);
-        let other = room.write(path, async || Err::<(), _>(io::Error::from(io::ErrorKind::PermissionDenied))).await;
+        assert_eq!(room.disk_full_error(), None);
+        let other =
+            room.write_with_retry(path, async || Err::<(), _>(io::Error::from(io::ErrorKind::PermissionDenied))).await;
         assert_eq!(other.unwrap_err().kind(), io::ErrorKind::PermissionDenied);
     }
 }

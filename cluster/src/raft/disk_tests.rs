@@ -5,16 +5,16 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::*;
-use crate::env::{Chance, Seeded, Surroundings};
+use crate::env::{AgentEnv, Chance, SeededRng};
 use crate::raft::types::Transaction;
 use crate::sim::managers::{Disk as SimulatedDisk, Ill};
 
 /// What a machine writes, and what it has to find again.
 struct Machine {
-    chance: Arc<Seeded>,
+    chance: Arc<SeededRng>,
     disk: SimulatedDisk,
     power: CancellationToken,
-    log: Disk,
+    log: LogFile,
     /// Indexes and terms of the entries that are acknowledged.
     kept: Vec<(u64, u64)>,
     /// Those that were not. One of them may be there nevertheless.
@@ -24,17 +24,17 @@ struct Machine {
 
 const ILLS: [Ill; 4] = [Ill::Nothing, Ill::Failing, Ill::Failing, Ill::Full];
 
-fn open(disk: &SimulatedDisk, power: &CancellationToken) -> Result<(Disk, Memory), RaftError> {
+fn open(disk: &SimulatedDisk, power: &CancellationToken) -> Result<(LogFile, InMemoryLog), RaftError> {
     let files = Arc::new(disk.mounted(power.clone(), TaskTracker::new()));
-    let agreed = Agreed::default();
-    agreed.note(1);
-    Disk::open(files, Path::new("/raft/log"), Arc::new(DiskKey::new(&[3; 32]).unwrap()), agreed)
+    let agreed = AgreedLevel::default();
+    agreed.set(1);
+    LogFile::open(files, Path::new("/raft/log"), Arc::new(DiskKey::new(&[3; 32]).unwrap()), agreed)
 }
 
 impl Machine {
     fn new(seed: u64) -> Self {
-        let chance = Arc::new(Seeded::new(seed));
-        let disk = SimulatedDisk::new(chance.clone(), Surroundings::system().clock);
+        let chance = Arc::new(SeededRng::new(seed));
+        let disk = SimulatedDisk::new(chance.clone(), AgentEnv::system().clock);
         let power = CancellationToken::new();
         let log = open(&disk, &power).unwrap().0;
         Self { chance, disk, power, log, kept: Vec::new(), refused: Vec::new(), term: 0 }
@@ -53,7 +53,7 @@ impl Machine {
             }
             Err(_) => self.refused.push((index, self.term)),
         }
-        let _ = self.log.make_room(0);
+        let _ = self.log.reserve_space(0);
     }
 
     fn copy(&mut self) {
@@ -64,7 +64,7 @@ impl Machine {
             });
             let records = [Record::Append(entries.collect())];
             let (files, key, agreed) = (self.log.files.clone(), self.log.key(), self.log.agreed.clone());
-            let copy = Disk::create(files, &copy_path(&self.log.path), key, agreed, &records);
+            let copy = LogFile::create(files, &copy_path(&self.log.path), key, agreed, &records);
             let _ = self.log.end_copy(copy);
         }
     }

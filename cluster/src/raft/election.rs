@@ -4,7 +4,7 @@
 //! A member becomes a candidate only after a pre-vote (Ongaro, Consensus: Bridging Theory and Practice, 9.6): a
 //! majority must also have lost the leader, and have nothing newer in its log. So a busy host starts no election, and a
 //! member that returns from a partition does not depose the leader. **A leader whose port refuses connections is
-//! dead**, and is replaced as soon as its lease expires; one that is only silent is given [`Timing::leader_silence`].
+//! dead**, and is replaced as soon as its lease expires; one that is only silent is given [`Timing::leader_silence_timeout`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,15 +18,15 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::log::Log;
-use super::network::{Answer, Network};
+use super::network::{Network, PreVoteResponse};
 use super::node::Leadership;
 use super::types::{Node, RaftId, TypeConfig};
-use crate::env::{Clock, Surroundings};
+use crate::env::{AgentEnv, Clock};
 use crate::timing::Timing;
 
 /// What a [`PreVote`] shows of another member, also where only one of the two can call the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Sign {
+pub(super) enum PreVoteSignal {
     /// It has asked: so it runs, and hears of no leader.
     Asks,
     /// It has answered that it leads.
@@ -35,33 +35,33 @@ pub(super) enum Sign {
 
 /// When this member last heard of a leader, or gave a candidate its vote.
 #[derive(Debug, Clone)]
-pub(super) struct Contact {
+pub(super) struct LeaderContact {
     at: Arc<Mutex<Instant>>,
-    signs: Arc<Mutex<BTreeMap<(Sign, RaftId), Instant>>>,
+    signs: Arc<Mutex<BTreeMap<(PreVoteSignal, RaftId), Instant>>>,
     clock: Arc<dyn Clock>,
 }
 
-impl Contact {
+impl LeaderContact {
     /// Just now: a member that starts gives the leader time to find it.
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
         Self { at: Arc::new(Mutex::new(clock.instant())), signs: Arc::default(), clock }
     }
 
-    pub(super) fn note(&self) {
+    pub(super) fn record_contact(&self) {
         *self.at.lock().unwrap_or_else(PoisonError::into_inner) = self.clock.instant();
     }
 
-    fn note_sign(&self, sign: Sign, member: RaftId) {
+    fn record_signal(&self, sign: PreVoteSignal, member: RaftId) {
         self.signs.lock().unwrap_or_else(PoisonError::into_inner).insert((sign, member), self.clock.instant());
     }
 
     /// Whether `member` has given that sign within `limit`.
-    pub(super) fn has_sign(&self, sign: Sign, member: RaftId, limit: Duration) -> bool {
+    pub(super) fn has_recent_signal(&self, sign: PreVoteSignal, member: RaftId, limit: Duration) -> bool {
         let at = self.signs.lock().unwrap_or_else(PoisonError::into_inner).get(&(sign, member)).copied();
         at.is_some_and(|at| self.clock.instant().saturating_duration_since(at) < limit)
     }
 
-    pub(super) fn silence(&self) -> Duration {
+    pub(super) fn time_since_contact(&self) -> Duration {
         self.clock.instant().saturating_duration_since(*self.at.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -78,63 +78,67 @@ pub(super) struct PreVote {
 pub(super) struct Elections {
     pub raft: Raft<TypeConfig>,
     pub log: Log,
-    pub contact: Contact,
+    pub contact: LeaderContact,
     pub network: Network,
     pub leadership: watch::Receiver<Leadership>,
     /// Another member is about to lead: this one keeps silent.
     pub handing_over: watch::Receiver<bool>,
     pub timing: Timing,
-    pub surroundings: Surroundings,
+    pub surroundings: AgentEnv,
 }
 
 impl Elections {
     /// Whether this member would vote for the candidate: it has no contact with a leader, and nothing newer in its log.
-    pub(super) fn answer(&self, candidate: PreVote) -> Answer {
+    pub(super) fn handle_pre_vote(&self, candidate: PreVote) -> PreVoteResponse {
         if self.leadership.borrow().leading {
-            return Answer::Leads;
+            return PreVoteResponse::Leads;
         }
-        let hears_of_none = self.contact.silence() > self.timing.lease();
-        if hears_of_none && candidate.last_log_id >= self.log.last_log_id() { Answer::Yes } else { Answer::No }
+        let hears_of_none = self.contact.time_since_contact() > self.timing.lease();
+        if hears_of_none && candidate.last_log_id >= self.log.last_log_id() {
+            PreVoteResponse::Yes
+        } else {
+            PreVoteResponse::No
+        }
     }
 
     /// Notes that the member on this node has sent a [`PreVote`].
-    pub(super) fn note_question(&self, node_id: &str) {
+    pub(super) fn record_pre_vote_from(&self, node_id: &str) {
         let known = self.raft.metrics().borrow().membership_config.clone();
         for (id, _) in known.membership().nodes().filter(|(_, node)| node.node_id == node_id) {
-            self.contact.note_sign(Sign::Asks, *id);
+            self.contact.record_signal(PreVoteSignal::Asks, *id);
         }
     }
 
     /// Whether exactly this member responds at the address in `node`. The probe has no side effects.
-    pub(super) async fn finds(&self, member: RaftId, node: &Node) -> bool {
+    pub(super) async fn is_reachable_at(&self, member: RaftId, node: &Node) -> bool {
         let connection = self.network.clone().new_client(member, node).await;
-        let answer = connection.pre_vote(PreVote { last_log_id: None }, self.timing.follower()).await;
-        !matches!(answer, Answer::Gone | Answer::Silent)
+        let answer = connection.pre_vote(PreVote { last_log_id: None }, self.timing.follower_timeout()).await;
+        !matches!(answer, PreVoteResponse::Gone | PreVoteResponse::Silent)
     }
 
     /// Whether another member says that it leads.
-    pub(super) async fn another_leads(&self) -> bool {
+    pub(super) async fn other_member_is_leader(&self) -> bool {
         let now = self.raft.metrics().borrow().clone();
         let mut asked = Vec::new();
         for (id, node) in now.membership_config.membership().nodes().filter(|(id, _)| **id != now.id) {
             let mut network = self.network.clone();
             asked.push(async move {
                 let connection = network.new_client(*id, node).await;
-                connection.pre_vote(PreVote { last_log_id: None }, self.timing.heartbeat()).await
+                connection.pre_vote(PreVote { last_log_id: None }, self.timing.heartbeat_interval()).await
             });
         }
-        join_all(asked).await.contains(&Answer::Leads)
+        join_all(asked).await.contains(&PreVoteResponse::Leads)
     }
 
     /// Leads, follows or stands, until openraft stops.
     pub(super) async fn run(self) {
-        while let Ok(pause) = self.turn().await {
+        while let Ok(pause) = self.tick().await {
             self.surroundings.clock.sleep(pause).await;
         }
     }
 
     /// Does what is due; returns how long nothing will be.
-    async fn turn(&self) -> Result<Duration, Fatal<RaftId>> {
+    async fn tick(&self) -> Result<Duration, Fatal<RaftId>> {
         let now = self.raft.metrics().borrow().clone();
         let membership = now.membership_config.membership();
         let others: BTreeSet<RaftId> = membership.voter_ids().filter(|id| *id != now.id).collect();
@@ -142,62 +146,61 @@ impl Elections {
             if !*self.handing_over.borrow() {
                 self.raft.trigger().heartbeat().await?;
             }
-            return Ok(self.timing.heartbeat());
+            return Ok(self.timing.heartbeat_interval());
         }
         if !membership.voter_ids().any(|id| id == now.id) {
-            return Ok(self.timing.heartbeat());
+            return Ok(self.timing.heartbeat_interval());
         }
         if others.is_empty() {
             self.raft.trigger().elect().await?;
-            return Ok(self.timing.heartbeat());
+            return Ok(self.timing.heartbeat_interval());
         }
-        let (silence, lease) = (self.contact.silence(), self.timing.lease());
+        let (silence, lease) = (self.contact.time_since_contact(), self.timing.lease());
         if silence <= lease {
             // Not all at the same moment.
-            return Ok(lease.saturating_sub(silence) + self.stagger());
+            return Ok(lease.saturating_sub(silence) + self.random_jitter());
         }
-        if self.is_called_for(&now, others).await {
+        if self.should_start_election(&now, others).await {
             tracing::info!(term = now.current_term + 1, "there is no leader: standing for election");
             self.raft.trigger().elect().await?;
-            return Ok(self.timing.heartbeat() + self.stagger());
+            return Ok(self.timing.heartbeat_interval() + self.random_jitter());
         }
-        Ok(self.stagger())
+        Ok(self.random_jitter())
     }
 
     /// Whether the leader is gone or silent for long enough, and a majority would vote for this member.
-    async fn is_called_for(&self, now: &RaftMetrics<RaftId, Node>, others: BTreeSet<RaftId>) -> bool {
+    async fn should_start_election(&self, now: &RaftMetrics<RaftId, Node>, others: BTreeSet<RaftId>) -> bool {
         let membership = now.membership_config.membership();
         let question = PreVote { last_log_id: self.log.last_log_id() };
         let asked = others.into_iter().filter_map(|id| Some((id, membership.get_node(&id)?.clone())));
-        let answers =
-            join_all(
-                asked.map(|(id, node)| {
-                    let mut network = self.network.clone();
-                    async move {
-                        (id, network.new_client(id, &node).await.pre_vote(question, self.timing.heartbeat()).await)
-                    }
-                }),
-            );
+        let answers = join_all(asked.map(|(id, node)| {
+            let mut network = self.network.clone();
+            async move {
+                (id, network.new_client(id, &node).await.pre_vote(question, self.timing.heartbeat_interval()).await)
+            }
+        }));
         let answers = answers.await;
-        if self.contact.silence() <= self.timing.lease() {
+        if self.contact.time_since_contact() <= self.timing.lease() {
             // Meanwhile another leads, or has this member's vote.
             return false;
         }
-        let is = |wanted: Answer| answers.iter().filter(move |(_, answer)| *answer == wanted).map(|(id, _)| *id);
-        if let Some(leader) = is(Answer::Leads).next() {
-            self.contact.note_sign(Sign::Leads, leader);
+        let is =
+            |wanted: PreVoteResponse| answers.iter().filter(move |(_, answer)| *answer == wanted).map(|(id, _)| *id);
+        if let Some(leader) = is(PreVoteResponse::Leads).next() {
+            self.contact.record_signal(PreVoteSignal::Leads, leader);
             // The leader is only slow: this host is busy, or the route to it is broken.
             return false;
         }
         // With no leader at all, an election has failed, so there is no reason to wait.
-        let gone = now.current_leader.is_none_or(|leader| is(Answer::Gone).any(|id| id == leader));
+        let gone = now.current_leader.is_none_or(|leader| is(PreVoteResponse::Gone).any(|id| id == leader));
         let silence = self.surroundings.chance.within(1.0..1.3);
-        let patient = !gone && self.contact.silence() < self.timing.leader_silence().mul_f64(silence);
-        !patient && is_majority(membership, &is(Answer::Yes).chain([now.id]).collect())
+        let patient =
+            !gone && self.contact.time_since_contact() < self.timing.leader_silence_timeout().mul_f64(silence);
+        !patient && is_majority(membership, &is(PreVoteResponse::Yes).chain([now.id]).collect())
     }
 
-    fn stagger(&self) -> Duration {
-        self.timing.heartbeat().mul_f64(self.surroundings.chance.within(0.05..0.4))
+    fn random_jitter(&self) -> Duration {
+        self.timing.heartbeat_interval().mul_f64(self.surroundings.chance.within(0.05..0.4))
     }
 }
 

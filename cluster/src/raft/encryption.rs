@@ -7,11 +7,11 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
 const KEY_BYTES: usize = 32;
 /// By so many bytes sealed data is longer: the nonce and the tag.
-pub(super) const SEAL_BYTES: usize = NONCE_LEN + 16;
+pub(super) const ENCRYPTION_OVERHEAD: usize = NONCE_LEN + 16;
 
 /// Why something could not be sealed or opened.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SealError {
+pub(crate) enum EncryptionError {
     /// A key does not have 32 bytes.
     #[error("the key of the raft log is damaged")]
     Key,
@@ -23,23 +23,23 @@ pub(crate) enum SealError {
 /// The keys for a node's files: the newest encrypts, and any of them decrypts. There is more than one only while the
 /// files are being re-encrypted.
 pub(crate) struct DiskKey {
-    ring: RwLock<Ring>,
+    ring: RwLock<KeyRing>,
 }
 
-struct Ring {
+struct KeyRing {
     /// Of all keys, one behind the other.
     bytes: Vec<u8>,
     keys: Vec<LessSafeKey>,
 }
 
-impl Ring {
-    fn new(bytes: &[u8]) -> Result<Self, SealError> {
+impl KeyRing {
+    fn new(bytes: &[u8]) -> Result<Self, EncryptionError> {
         let (parts, rest) = bytes.as_chunks::<KEY_BYTES>();
         if parts.is_empty() || !rest.is_empty() {
-            return Err(SealError::Key);
+            return Err(EncryptionError::Key);
         }
         let key = |part: &[u8; KEY_BYTES]| UnboundKey::new(&AES_256_GCM, part).map(LessSafeKey::new);
-        let keys = parts.iter().map(key).collect::<Result<_, _>>().map_err(|_| SealError::Key)?;
+        let keys = parts.iter().map(key).collect::<Result<_, _>>().map_err(|_| EncryptionError::Key)?;
         Ok(Self { bytes: bytes.to_vec(), keys })
     }
 }
@@ -62,11 +62,11 @@ impl DiskKey {
     ///
     /// # Errors
     /// If they have another length than one or more keys.
-    pub(crate) fn new(bytes: &[u8]) -> Result<Self, SealError> {
-        Ok(Self { ring: RwLock::new(Ring::new(bytes)?) })
+    pub(crate) fn new(bytes: &[u8]) -> Result<Self, EncryptionError> {
+        Ok(Self { ring: RwLock::new(KeyRing::new(bytes)?) })
     }
 
-    fn ring(&self) -> RwLockReadGuard<'_, Ring> {
+    fn ring(&self) -> RwLockReadGuard<'_, KeyRing> {
         self.ring.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -76,12 +76,12 @@ impl DiskKey {
     }
 
     /// The newest key's part of [`DiskKey::bytes`].
-    pub(crate) fn newest(&self) -> Vec<u8> {
+    pub(crate) fn newest_key_bytes(&self) -> Vec<u8> {
         self.ring().bytes[..KEY_BYTES].to_vec()
     }
 
     /// Whether there may be files yet that an older key has sealed.
-    pub(crate) fn has_older(&self) -> bool {
+    pub(crate) fn has_older_keys(&self) -> bool {
         self.ring().keys.len() > 1
     }
 
@@ -89,8 +89,8 @@ impl DiskKey {
     ///
     /// # Errors
     /// As [`DiskKey::new`]; nothing is changed then.
-    pub(crate) fn replace(&self, bytes: &[u8]) -> Result<(), SealError> {
-        let ring = Ring::new(bytes)?;
+    pub(crate) fn replace(&self, bytes: &[u8]) -> Result<(), EncryptionError> {
+        let ring = KeyRing::new(bytes)?;
         *self.ring.write().unwrap_or_else(PoisonError::into_inner) = ring;
         Ok(())
     }
@@ -99,23 +99,23 @@ impl DiskKey {
     ///
     /// # Errors
     /// If it is too long to be sealed.
-    pub(crate) fn seal(&self, context: &[u8], mut plain: Vec<u8>) -> Result<Vec<u8>, SealError> {
+    pub(crate) fn encrypt(&self, context: &[u8], mut plain: Vec<u8>) -> Result<Vec<u8>, EncryptionError> {
         let mut nonce = [0; NONCE_LEN];
         rand::rng().fill_bytes(&mut nonce);
         self.ring().keys[0]
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(context), &mut plain)
-            .map_err(|_| SealError::Key)?;
+            .map_err(|_| EncryptionError::Key)?;
         let mut sealed = nonce.to_vec();
         sealed.append(&mut plain);
         Ok(sealed)
     }
 
-    /// Opens what [`DiskKey::seal`] made.
+    /// Opens what [`DiskKey::encrypt`] made.
     ///
     /// # Errors
     /// If it was not encrypted with these keys and this `context`, or has been modified.
-    pub(crate) fn open(&self, context: &[u8], sealed: &[u8]) -> Result<Vec<u8>, SealError> {
-        let (nonce, body) = sealed.split_at_checked(NONCE_LEN).ok_or(SealError::Open)?;
+    pub(crate) fn decrypt(&self, context: &[u8], sealed: &[u8]) -> Result<Vec<u8>, EncryptionError> {
+        let (nonce, body) = sealed.split_at_checked(NONCE_LEN).ok_or(EncryptionError::Open)?;
         self.ring()
             .keys
             .iter()
@@ -126,7 +126,7 @@ impl DiskKey {
                 body.truncate(plain);
                 Some(body)
             })
-            .ok_or(SealError::Open)
+            .ok_or(EncryptionError::Open)
     }
 }
 
@@ -137,26 +137,29 @@ mod tests {
     #[test]
     fn only_the_same_key_and_place_open() {
         let key = DiskKey::new(&DiskKey::generate()).unwrap();
-        let sealed = key.seal(b"1", b"text".to_vec()).unwrap();
-        assert_eq!(key.open(b"1", &sealed).unwrap(), b"text");
-        assert!(key.open(b"2", &sealed).is_err());
-        assert!(DiskKey::new(&DiskKey::generate()).unwrap().open(b"1", &sealed).is_err());
+        let sealed = key.encrypt(b"1", b"text".to_vec()).unwrap();
+        assert_eq!(key.decrypt(b"1", &sealed).unwrap(), b"text");
+        assert!(key.decrypt(b"2", &sealed).is_err());
+        assert!(DiskKey::new(&DiskKey::generate()).unwrap().decrypt(b"1", &sealed).is_err());
         assert!(!sealed.windows(4).any(|w| w == b"text"));
-        assert!(key.open(b"1", &sealed[..5]).is_err());
+        assert!(key.decrypt(b"1", &sealed[..5]).is_err());
         assert!(DiskKey::new(b"short").is_err());
     }
 
     #[test]
     fn a_new_key_seals_and_the_older_one_opens_until_it_is_dropped() {
         let key = DiskKey::new(&[1; 32]).unwrap();
-        let old = key.seal(b"1", b"old".to_vec()).unwrap();
+        let old = key.encrypt(b"1", b"old".to_vec()).unwrap();
         key.replace(&[[2; 32], [1; 32]].concat()).unwrap();
-        assert!(key.has_older());
-        let new = key.seal(b"1", b"new".to_vec()).unwrap();
-        assert_eq!((key.open(b"1", &old).unwrap(), key.open(b"1", &new).unwrap()), (b"old".to_vec(), b"new".to_vec()));
+        assert!(key.has_older_keys());
+        let new = key.encrypt(b"1", b"new".to_vec()).unwrap();
+        assert_eq!(
+            (key.decrypt(b"1", &old).unwrap(), key.decrypt(b"1", &new).unwrap()),
+            (b"old".to_vec(), b"new".to_vec())
+        );
         assert!(key.replace(&[0; 33]).is_err());
-        key.replace(&key.newest()).unwrap();
-        assert_eq!(key.open(b"1", &new).unwrap(), b"new");
-        assert!(key.open(b"1", &old).is_err() && !key.has_older());
+        key.replace(&key.newest_key_bytes()).unwrap();
+        assert_eq!(key.decrypt(b"1", &new).unwrap(), b"new");
+        assert!(key.decrypt(b"1", &old).is_err() && !key.has_older_keys());
     }
 }

@@ -11,8 +11,8 @@ use std::sync::OnceLock;
 use skep_common::files::{self, Durability, FileError};
 
 use super::RaftError;
-use super::thread::Thread;
-use crate::env::{Work, done};
+use super::thread::WorkerThread;
+use crate::env::{Work, dispatch_work};
 
 /// File operations. All of them block, except [`FileSystem::begin`].
 pub(crate) trait FileSystem: Debug + Send + Sync + 'static {
@@ -116,7 +116,7 @@ pub(crate) trait OpenFile: Debug + Send + Sync {
 /// The host's real file system.
 #[derive(Debug, Default)]
 pub(crate) struct SystemFiles {
-    thread: OnceLock<Option<Thread>>,
+    thread: OnceLock<Option<WorkerThread>>,
 }
 
 impl FileSystem for SystemFiles {
@@ -126,12 +126,12 @@ impl FileSystem for SystemFiles {
 
     fn begin_in_turn(&self, work: Work) {
         let start = || {
-            Thread::start("raft-log")
+            WorkerThread::start("raft-log")
                 .inspect_err(|error| tracing::warn!(%error, "cannot start the raft log thread"))
                 .ok()
         };
         match self.thread.get_or_init(start) {
-            Some(thread) => thread.begin(work),
+            Some(thread) => thread.submit(work),
             None => self.begin(work),
         }
     }
@@ -201,22 +201,22 @@ impl OpenFile for File {
 ///
 /// # Errors
 /// If it did not come to its end.
-pub(super) async fn run<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     files: &dyn FileSystem,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
-    done(work, |work| files.begin(work)).await.map_err(io::Error::other)
+    dispatch_work(work, |work| files.begin(work)).await.map_err(io::Error::other)
 }
 
 /// The same by [`FileSystem::begin_in_turn`].
 ///
 /// # Errors
 /// If it did not come to its end.
-pub(super) async fn run_in_turn<T: Send + 'static>(
+pub(super) async fn run_serialized<T: Send + 'static>(
     files: &dyn FileSystem,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
-    done(work, |work| files.begin_in_turn(work)).await.map_err(io::Error::other)
+    dispatch_work(work, |work| files.begin_in_turn(work)).await.map_err(io::Error::other)
 }
 
 impl From<FileError> for RaftError {
@@ -236,6 +236,9 @@ impl From<RaftError> for std::io::Error {
 }
 
 /// Attaches what was tried, and where, to an error of the system.
-pub(super) fn context<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(std::io::Error) -> RaftError + use<'a> {
+pub(super) fn file_error<'a>(
+    action: &'static str,
+    path: &'a Path,
+) -> impl FnOnce(std::io::Error) -> RaftError + use<'a> {
     move |source| RaftError::File { action, path: path.to_owned(), source }
 }

@@ -1,14 +1,14 @@
 //! Storage of the Raft log and vote: in memory, and on [`disk`] as one append-only file of encrypted records. When most
 //! records are of purged entries, the file is compacted into a copy.
 //!
-//! What one call writes is one [`record`]: it counts wholly or not at all. A crash can only have torn the last record:
+//! What one call writes is one [`super::record`]: it counts wholly or not at all. A crash can only have torn the last record:
 //! it is dropped. Any other damage was not done by a crash, and the file is refused.
 //!
 //! **A leader writes a transaction in parallel with its followers** (Ongaro, Consensus: Bridging Theory and Practice,
 //! 10.2.1). openraft replicates only what it believes to be on disk, so the write is reported complete early, and
 //! openraft may count a majority too soon. That has no effect until the sync finishes: the entry is not applied
-//! (`save_committed`), no member is told that it is committed ([`Tip::has_synced`]), and nothing else is written,
-//! especially no vote. A leader that may have lost the entry does not restart as leader ([`Log::forget_victory`]).
+//! (`save_committed`), no member is told that it is committed ([`LogProgress::has_synced`]), and nothing else is written,
+//! especially no vote. A leader that may have lost the entry does not restart as leader ([`Log::clear_own_leadership`]).
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -21,15 +21,15 @@ use openraft::{AnyError, EntryPayload, LogId, LogState, RaftLogReader, StorageEr
 use prost::Message;
 use tokio::sync::{oneshot, watch};
 
-use super::codec::Agreed;
-use super::disk::{self, Disk};
-use super::disk_full::Room;
+use super::codec::AgreedLevel;
+use super::disk::{self, LogFile};
+use super::disk_full::DiskSpace;
 use super::files;
 use super::record::{LogEntry, Record};
 use super::snapshot::SnapshotFile;
 use super::{DiskKey, RaftError, RaftId, TypeConfig};
 use crate::api::{LogPosition, StoreTransaction};
-use crate::env::done;
+use crate::env::dispatch_work;
 
 /// Entries of so many bytes, before they are encoded, are one record when the log is rewritten.
 const REWRITE_BYTES_MAX: usize = 16 << 20;
@@ -37,28 +37,28 @@ const REWRITE_BYTES_MAX: usize = 16 << 20;
 const READ_BYTES_MAX: usize = 256 << 10;
 
 type Failure = StorageError<RaftId>;
-type Attempt = oneshot::Receiver<Result<(), std::io::Error>>;
+type WriteAttempt = oneshot::Receiver<Result<(), std::io::Error>>;
 
 /// The log. Clones share it.
 #[derive(Debug, Clone)]
 pub(super) struct Log {
     path: Arc<Path>,
-    memory: Arc<RwLock<Memory>>,
-    disk: Arc<Mutex<Disk>>,
+    memory: Arc<RwLock<InMemoryLog>>,
+    disk: Arc<Mutex<LogFile>>,
     copying: Arc<Mutex<()>>,
-    room: Room,
-    agreed: Agreed,
+    room: DiskSpace,
+    agreed: AgreedLevel,
     /// Up to which entry the snapshot on the disk reaches, if there is one.
     snapshot: Option<watch::Receiver<Option<LogId<RaftId>>>>,
-    tip: watch::Sender<Tip>,
+    tip: watch::Sender<LogProgress>,
     /// The ID of the member that owns the log.
     member: Option<RaftId>,
-    ahead: Arc<Mutex<Option<Ahead>>>,
+    ahead: Arc<Mutex<Option<PendingWrite>>>,
 }
 
 /// How far the log has come since it was opened.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Tip {
+pub(super) struct LogProgress {
     /// The last entry that can be read.
     pub appended: Option<LogId<RaftId>>,
     /// The index from which on entries may not be on the disk.
@@ -67,7 +67,7 @@ pub(super) struct Tip {
     pub accepted: Option<LogId<RaftId>>,
 }
 
-impl Tip {
+impl LogProgress {
     /// Whether all entries up to this one are on the disk.
     pub(super) fn has_synced(&self, upto: Option<LogId<RaftId>>) -> bool {
         self.unsynced.zip(upto).is_none_or(|(unsynced, upto)| upto.index < unsynced)
@@ -76,14 +76,14 @@ impl Tip {
 
 /// A record that readers see while it is being written.
 #[derive(Debug)]
-struct Ahead {
+struct PendingWrite {
     record: Arc<Record>,
-    written: Attempt,
+    written: WriteAttempt,
 }
 
 /// The state that results from replaying the file's records.
 #[derive(Debug, Default)]
-pub(super) struct Memory {
+pub(super) struct InMemoryLog {
     vote: Option<Vote<RaftId>>,
     purged: Option<LogId<RaftId>>,
     entries: BTreeMap<u64, LogEntry>,
@@ -96,8 +96,13 @@ impl Log {
     ///
     /// # Errors
     /// If the file cannot be read or written, or is damaged where a crash cannot have done it.
-    pub(super) fn open(path: &Path, key: Arc<DiskKey>, room: Room, agreed: Agreed) -> Result<Self, RaftError> {
-        let (disk, memory) = Disk::open(room.files(), path, key, agreed.clone())?;
+    pub(super) fn open(
+        path: &Path,
+        key: Arc<DiskKey>,
+        room: DiskSpace,
+        agreed: AgreedLevel,
+    ) -> Result<Self, RaftError> {
+        let (disk, memory) = LogFile::open(room.files(), path, key, agreed.clone())?;
         Ok(Self {
             path: path.into(),
             memory: Arc::new(RwLock::new(memory)),
@@ -113,17 +118,17 @@ impl Log {
     }
 
     /// Makes the log keep its entries until `snapshot` covers them.
-    pub(super) fn behind(self, snapshot: &SnapshotFile) -> Self {
-        Self { snapshot: Some(snapshot.reaches()), ..self }
+    pub(super) fn with_snapshot(self, snapshot: &SnapshotFile) -> Self {
+        Self { snapshot: Some(snapshot.watch_last_log_id()), ..self }
     }
 
     /// Sets the member's ID, so that the log can tell when it is the leader's.
-    pub(super) fn of(self, member: RaftId) -> Self {
+    pub(super) fn with_member_id(self, member: RaftId) -> Self {
         Self { member: Some(member), ..self }
     }
 
     /// Signals how far it has come.
-    pub(super) fn tip(&self) -> watch::Receiver<Tip> {
+    pub(super) fn watch_progress(&self) -> watch::Receiver<LogProgress> {
         self.tip.subscribe()
     }
 
@@ -134,7 +139,7 @@ impl Log {
     }
 
     /// If `own` was the leader, demotes it to a candidate that has voted for itself. Call before Raft starts.
-    pub(super) fn forget_victory(&self, own: RaftId) {
+    pub(super) fn clear_own_leadership(&self, own: RaftId) {
         let mut memory = self.memory.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(vote) = memory.vote.as_mut().filter(|vote| vote.leader_id.node_id == own) {
             vote.committed = false;
@@ -159,34 +164,34 @@ impl Log {
     ///
     /// # Errors
     /// If it cannot be written. The older one is then still there.
-    pub(super) fn reseal(&self) -> Result<(), RaftError> {
-        self.copy()
+    pub(super) fn reencrypt(&self) -> Result<(), RaftError> {
+        self.compact()
     }
 
     /// Writes the record, then shows it to readers. Blocking work happens outside of the async threads. Where the disk is
     /// full it waits for room.
     async fn write(&self, record: Record) -> Result<(), std::io::Error> {
-        self.catch_up().await?;
+        self.finish_pending_write().await?;
         let record = Arc::new(record);
-        self.finish(&record, self.begin(&record)).await
+        self.complete_write(&record, self.start_write(&record)).await
     }
 
     /// Shows the entries to readers, and begins to write them.
-    async fn write_ahead(&self, entries: Vec<LogEntry>) -> Result<(), std::io::Error> {
-        self.catch_up().await?;
+    async fn append_unsynced(&self, entries: Vec<LogEntry>) -> Result<(), std::io::Error> {
+        self.finish_pending_write().await?;
         self.tip.send_modify(|tip| tip.unsynced = entries.first().map(|entry| entry.log_id.index));
         let record = Arc::new(Record::Append(entries));
-        let written = self.begin(&record);
-        self.show(&record);
-        *self.ahead.lock().unwrap_or_else(PoisonError::into_inner) = Some(Ahead { record, written });
+        let written = self.start_write(&record);
+        self.publish_record(&record);
+        *self.ahead.lock().unwrap_or_else(PoisonError::into_inner) = Some(PendingWrite { record, written });
         Ok(())
     }
 
     /// Returns when the disk has all that readers see. After a failure it never will.
-    async fn catch_up(&self) -> Result<(), std::io::Error> {
+    async fn finish_pending_write(&self) -> Result<(), std::io::Error> {
         let ahead = self.ahead.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(Ahead { record, written }) = ahead {
-            self.finish(&record, written).await?;
+        if let Some(PendingWrite { record, written }) = ahead {
+            self.complete_write(&record, written).await?;
             self.tip.send_modify(|tip| tip.unsynced = None);
         }
         let unsynced = self.tip.borrow().unsynced;
@@ -198,71 +203,71 @@ impl Log {
 
     /// Whether these are normal transactions that this member appends as leader. Membership changes are always synced
     /// first.
-    fn may_go_ahead(&self, entries: &[LogEntry]) -> bool {
+    fn can_append_unsynced(&self, entries: &[LogEntry]) -> bool {
         let vote = self.memory.read().unwrap_or_else(PoisonError::into_inner).vote;
         vote.is_some_and(|vote| vote.committed && Some(vote.leader_id.node_id) == self.member)
             && entries.iter().all(|entry| matches!(entry.payload, EntryPayload::Normal(_)))
     }
 
     /// Starts one attempt to write the record. It completes even if the caller stops waiting.
-    fn begin(&self, record: &Arc<Record>) -> Attempt {
+    fn start_write(&self, record: &Arc<Record>) -> WriteAttempt {
         let (log, record) = (self.clone(), record.clone());
         let put = move || {
             let mut disk = log.disk();
             disk.append(&record)?;
-            log.show(&record);
+            log.publish_record(&record);
             // What follows finds room, or it is known early that there is none.
-            let _ = disk.make_room(0);
-            log.room.note(&log.path, !disk.is_short());
+            let _ = disk.reserve_space(0);
+            log.room.record_free_space(&log.path, !disk.is_out_of_space());
             Ok(())
         };
-        done(put, |work| self.room.files().begin_in_turn(work))
+        dispatch_work(put, |work| self.room.files().begin_in_turn(work))
     }
 
     /// Waits for the `first` attempt, and makes others while the disk is full.
-    async fn finish(&self, record: &Arc<Record>, first: Attempt) -> Result<(), std::io::Error> {
+    async fn complete_write(&self, record: &Arc<Record>, first: WriteAttempt) -> Result<(), std::io::Error> {
         let mut first = Some(first);
         let attempt = || {
-            let attempt = first.take().unwrap_or_else(|| self.begin(record));
+            let attempt = first.take().unwrap_or_else(|| self.start_write(record));
             async { attempt.await.map_err(std::io::Error::other)? }
         };
-        self.room.write(&self.path, attempt).await
+        self.room.write_with_retry(&self.path, attempt).await
     }
 
     /// Makes a record visible to readers. Repeating the call has no further effect.
-    fn show(&self, record: &Record) {
-        self.memory.write().unwrap_or_else(PoisonError::into_inner).absorb(record.clone());
+    fn publish_record(&self, record: &Record) {
+        self.memory.write().unwrap_or_else(PoisonError::into_inner).apply_record(record.clone());
     }
 
     /// Whether there is room for a transaction of so many bytes; false where that is not known at once.
-    pub(super) fn has_room(&self, bytes: usize) -> bool {
-        self.disk.try_lock().is_ok_and(|disk| disk.has_room(bytes as u64))
+    pub(super) fn has_space_for(&self, bytes: usize) -> bool {
+        self.disk.try_lock().is_ok_and(|disk| disk.has_space_for(bytes as u64))
     }
 
     /// Makes sure that a transaction of so many bytes can be written.
     ///
     /// # Errors
     /// If the disk is full.
-    pub(super) async fn make_room(&self, bytes: usize) -> Result<(), std::io::Error> {
+    pub(super) async fn reserve_space(&self, bytes: usize) -> Result<(), std::io::Error> {
         let log = self.clone();
         let make = move || {
             let mut disk = log.disk();
-            let made = disk.make_room(bytes as u64);
-            log.room.note(&log.path, !disk.is_short());
+            let made = disk.reserve_space(bytes as u64);
+            log.room.record_free_space(&log.path, !disk.is_out_of_space());
             made
         };
-        files::run_in_turn(self.room.files().as_ref(), make).await?
+        files::run_serialized(self.room.files().as_ref(), make).await?
     }
 
     /// Copies the file without what is gone, while others write. Blocking.
-    fn copy(&self) -> Result<(), RaftError> {
+    fn compact(&self) -> Result<(), RaftError> {
         let _one_at_a_time = self.copying.lock().unwrap_or_else(PoisonError::into_inner);
         let (records, key) = {
             let mut disk = self.disk();
             disk.begin_copy()?;
             (self.memory.read().unwrap_or_else(PoisonError::into_inner).records(REWRITE_BYTES_MAX), disk.key())
         };
-        let copy = Disk::create(self.room.files(), &disk::copy_path(&self.path), key, self.agreed.clone(), &records);
+        let copy = LogFile::create(self.room.files(), &disk::copy_path(&self.path), key, self.agreed.clone(), &records);
         self.disk().end_copy(copy)
     }
 
@@ -272,20 +277,20 @@ impl Log {
     }
 
     /// Of those that follow the entry at `index`.
-    pub(super) fn bytes_behind(&self, index: u64) -> usize {
+    pub(super) fn bytes_after(&self, index: u64) -> usize {
         let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
-        memory.entries.range(index + 1..).map(|(_, entry)| size(entry)).sum()
+        memory.entries.range(index + 1..).map(|(_, entry)| payload_size(entry)).sum()
     }
 
     /// The newest index after which the remaining entries total at most `limit` bytes; `None` if the whole log does.
-    pub(super) fn cut(&self, limit: usize) -> Option<u64> {
+    pub(super) fn purge_index_for_size(&self, limit: usize) -> Option<u64> {
         let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
         if memory.bytes <= limit {
             return None;
         }
         let mut bytes = 0;
         let beyond = |entry: &&LogEntry| {
-            bytes += size(entry);
+            bytes += payload_size(entry);
             bytes > limit
         };
         memory.entries.values().rev().find(beyond).map(|entry| entry.log_id.index)
@@ -296,41 +301,41 @@ impl Log {
         self.room.close();
         // A write that raft has not waited for holds the lock as long as the disk likes.
         let log = self.clone();
-        if let Err(error) = files::run_in_turn(self.room.files().as_ref(), move || log.disk().close()).await {
+        if let Err(error) = files::run_serialized(self.room.files().as_ref(), move || log.disk().close()).await {
             tracing::error!(%error, "cannot close the raft log");
         }
     }
 
-    fn disk(&self) -> MutexGuard<'_, Disk> {
+    fn disk(&self) -> MutexGuard<'_, LogFile> {
         self.disk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Memory {
+impl InMemoryLog {
     /// All that are kept, in order.
     pub(super) fn entries(&self) -> impl Iterator<Item = &LogEntry> {
         self.entries.values()
     }
 
     /// What is known after one more record.
-    pub(super) fn absorb(&mut self, record: Record) {
+    pub(super) fn apply_record(&mut self, record: Record) {
         match record {
             Record::Vote(vote) => self.vote = Some(vote),
             Record::Append(entries) => {
                 for entry in entries {
-                    self.bytes += size(&entry);
+                    self.bytes += payload_size(&entry);
                     let replaced = self.entries.insert(entry.log_id.index, entry);
-                    self.bytes -= replaced.as_ref().map_or(0, size);
+                    self.bytes -= replaced.as_ref().map_or(0, payload_size);
                 }
             }
             Record::Truncate(from) => {
                 let gone = self.entries.split_off(&from);
-                self.bytes -= gone.values().map(size).sum::<usize>();
+                self.bytes -= gone.values().map(payload_size).sum::<usize>();
             }
             Record::Purge(upto) => {
                 let kept = self.entries.split_off(&(upto.index + 1));
                 let gone = std::mem::replace(&mut self.entries, kept);
-                self.bytes -= gone.values().map(size).sum::<usize>();
+                self.bytes -= gone.values().map(payload_size).sum::<usize>();
                 self.purged = Some(upto);
             }
         }
@@ -343,7 +348,7 @@ impl Memory {
         let mut parts: Vec<Vec<LogEntry>> = Vec::new();
         let mut filled = 0;
         for entry in self.entries.values() {
-            let bytes = size(entry);
+            let bytes = payload_size(entry);
             match parts.last_mut() {
                 Some(part) if filled + bytes <= limit => {
                     part.push(entry.clone());
@@ -359,7 +364,7 @@ impl Memory {
     }
 }
 
-fn size(entry: &LogEntry) -> usize {
+fn payload_size(entry: &LogEntry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(transaction) => transaction.0.len(),
         _ => 0,
@@ -388,7 +393,7 @@ impl RaftLogReader<TypeConfig> for Log {
         let mut bytes = 0;
         let mut chosen = Vec::new();
         for (_, entry) in memory.entries.range(start..end) {
-            bytes += size(entry);
+            bytes += payload_size(entry);
             if !chosen.is_empty() && bytes > READ_BYTES_MAX {
                 break;
             }
@@ -425,8 +430,8 @@ impl RaftLogStorage<TypeConfig> for Log {
         I::IntoIter: Send,
     {
         let entries: Vec<_> = entries.into_iter().collect();
-        let written = match self.may_go_ahead(&entries) {
-            true => self.write_ahead(entries).await,
+        let written = match self.can_append_unsynced(&entries) {
+            true => self.append_unsynced(entries).await,
             false => self.write(Record::Append(entries)).await,
         };
         match written {
@@ -449,7 +454,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         if self.tip.borrow().has_synced(committed) {
             return Ok(());
         }
-        self.catch_up().await.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)).into())
+        self.finish_pending_write().await.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)).into())
     }
 
     async fn truncate(&mut self, log_id: LogId<RaftId>) -> Result<(), Failure> {
@@ -467,18 +472,18 @@ impl RaftLogStorage<TypeConfig> for Log {
                 biased;
                 saved = snapshot.wait_for(|reaches| *reaches >= Some(log_id)) => drop(saved),
                 () = closed => {
-                    let error = format!("cannot install the leader's snapshot: {}", self.room.why_closed());
+                    let error = format!("cannot install the leader's snapshot: {}", self.room.close_reason());
                     return Err(StorageIOError::write_logs(AnyError::error(error)).into());
                 }
             }
         }
         let purged = self.write(Record::Purge(log_id)).await;
         purged.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)))?;
-        if self.disk().is_mostly_gone(self.bytes() as u64) {
+        if self.disk().needs_compaction(self.bytes() as u64) {
             // Raft goes on meanwhile.
             let log = self.clone();
             self.room.files().begin(Box::new(move || {
-                if let Err(error) = log.copy() {
+                if let Err(error) = log.compact() {
                     tracing::warn!(error = crate::error::chain(&error), "cannot compact the raft log");
                 }
             }));

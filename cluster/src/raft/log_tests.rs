@@ -6,9 +6,9 @@ use openraft::storage::RaftLogStorageExt;
 use openraft::{CommittedLeaderId, Entry, EntryPayload};
 
 use super::*;
-use crate::env::Surroundings;
+use crate::env::AgentEnv;
 use crate::raft::SystemFiles;
-use crate::raft::record::FRAME;
+use crate::raft::record::FRAME_HEADER_BYTES;
 use crate::raft::types::Transaction;
 
 fn entry(index: u64) -> LogEntry {
@@ -20,14 +20,14 @@ fn key() -> Arc<DiskKey> {
     Arc::new(DiskKey::new(&[3; 32]).unwrap())
 }
 
-fn room() -> Room {
-    Room::new(Arc::new(SystemFiles::default()), Surroundings::system().clock)
+fn room() -> DiskSpace {
+    DiskSpace::new(Arc::new(SystemFiles::default()), AgentEnv::system().clock)
 }
 
 /// All managers are of this release.
-fn agreed() -> Agreed {
-    let agreed = Agreed::default();
-    agreed.note(1);
+fn agreed() -> AgreedLevel {
+    let agreed = AgreedLevel::default();
+    agreed.set(1);
     agreed
 }
 
@@ -183,7 +183,7 @@ async fn a_damaged_record_before_a_torn_one_is_refused() {
     let path = directory.path().join("log");
     let begin = written(&path, 4).await;
     let whole = std::fs::read(&path).unwrap();
-    let mut damaged = whole[..begin + FRAME + 20].to_vec();
+    let mut damaged = whole[..begin + FRAME_HEADER_BYTES + 20].to_vec();
     damaged[begin - 5] ^= 1;
     std::fs::write(&path, &damaged).unwrap();
     assert!(matches!(open(&path), Err(RaftError::Corrupt { .. })));
@@ -243,7 +243,7 @@ async fn truncation_purge_and_vote_survive_a_restart() {
     log.write(Record::Truncate(8)).await.unwrap();
     log.purge(entry(4).log_id).await.unwrap();
     assert_eq!(indexes(&open(&path).unwrap()), [5, 6, 7]);
-    log.copy().unwrap();
+    log.compact().unwrap();
     log.write(Record::Append(vec![entry(8)])).await.unwrap();
     let mut again = open(&path).unwrap();
     assert_eq!(indexes(&again), [5, 6, 7, 8]);
@@ -276,7 +276,7 @@ async fn a_rewritten_log_has_records_that_can_be_read_again() {
     let records = log.memory.read().unwrap().records(one * 3);
     // What comes while the copy is made is in it, too.
     log.disk().begin_copy().unwrap();
-    let copy = Disk::create(log.room.files(), &disk::copy_path(&path), key(), agreed(), &records);
+    let copy = LogFile::create(log.room.files(), &disk::copy_path(&path), key(), agreed(), &records);
     log.write(Record::Append(vec![entry(7)])).await.unwrap();
     log.disk().end_copy(copy).unwrap();
     log.write(Record::Append(vec![entry(8)])).await.unwrap();
@@ -284,7 +284,7 @@ async fn a_rewritten_log_has_records_that_can_be_read_again() {
     // The file is another's once it is closed.
     log.disk().begin_copy().unwrap();
     log.close().await;
-    log.disk().end_copy(Disk::create(log.room.files(), &disk::copy_path(&path), key(), agreed(), &[])).unwrap_err();
+    log.disk().end_copy(LogFile::create(log.room.files(), &disk::copy_path(&path), key(), agreed(), &[])).unwrap_err();
     assert!(log.write(Record::Append(vec![entry(9)])).await.is_err());
     assert_eq!(indexes(&open(&path).unwrap()).len(), 9);
 }
@@ -295,7 +295,15 @@ async fn a_log_knows_its_bytes_and_where_to_cut() {
     let mut log = open(&directory.path().join("log")).unwrap();
     let one = "transaction 0".len();
     log.write(Record::Append((0..10).map(entry).collect())).await.unwrap();
-    assert_eq!((log.bytes(), log.cut(10 * one), log.cut(9 * one), log.cut(0)), (10 * one, None, Some(0), Some(9)));
+    assert_eq!(
+        (
+            log.bytes(),
+            log.purge_index_for_size(10 * one),
+            log.purge_index_for_size(9 * one),
+            log.purge_index_for_size(0)
+        ),
+        (10 * one, None, Some(0), Some(9))
+    );
     log.write(Record::Truncate(8)).await.unwrap();
     log.write(Record::Append(vec![entry(7)])).await.unwrap();
     log.purge(entry(2).log_id).await.unwrap();
@@ -311,12 +319,12 @@ fn a_log_is_written_while_every_thread_for_blocking_work_is_taken() {
         // As a container does that takes its whole grace period to stop.
         let stopping = tokio::task::spawn_blocking(move || ended.recv());
         let log = open(&directory.path().join("log")).unwrap();
-        let clock = Surroundings::system().clock;
+        let clock = AgentEnv::system().clock;
         let writing = async {
             log.write(Record::Append(vec![entry(0)])).await?;
-            log.make_room(2 << 20).await
+            log.reserve_space(2 << 20).await
         };
-        clock.limit(std::time::Duration::from_secs(60), writing).await.unwrap().unwrap();
+        clock.timeout(std::time::Duration::from_secs(60), writing).await.unwrap().unwrap();
         assert!(!stopping.is_finished());
         end.send(()).unwrap();
     });
@@ -327,7 +335,7 @@ async fn only_a_leader_goes_ahead_of_its_disk_and_commits_nothing_meanwhile() {
     for (leader, goes_ahead) in [(7, true), (8, false)] {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
-        let mut log = open(&path).unwrap().of(7);
+        let mut log = open(&path).unwrap().with_member_id(7);
         log.save_vote(&Vote::new_committed(1, leader)).await.unwrap();
         log.write(Record::Append(vec![entry(0)])).await.unwrap();
         let (hanging, released) = std::sync::mpsc::channel::<()>();
@@ -348,7 +356,7 @@ async fn only_a_leader_goes_ahead_of_its_disk_and_commits_nothing_meanwhile() {
 #[tokio::test]
 async fn what_the_leaders_disk_has_refused_is_never_committed_nor_followed() {
     let directory = tempfile::tempdir().unwrap();
-    let mut log = open(&directory.path().join("log")).unwrap().of(7);
+    let mut log = open(&directory.path().join("log")).unwrap().with_member_id(7);
     log.save_vote(&Vote::new_committed(1, 7)).await.unwrap();
     log.close().await;
     log.blocking_append([entry(0)]).await.unwrap();

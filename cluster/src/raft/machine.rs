@@ -12,36 +12,41 @@ use openraft::{
 use prost::Message;
 use tokio::sync::watch;
 
-use super::codec::Agreed;
-use super::disk_full::Room;
+use super::codec::AgreedLevel;
+use super::disk_full::DiskSpace;
 use super::files;
-use super::snapshot::{SnapshotFile, Stored};
+use super::snapshot::{SnapshotFile, StoredSnapshot};
 use super::{Node, Outcome, RaftError, RaftId, TypeConfig};
 use crate::api::StoreTransaction;
-use crate::env::{Chance, SystemChance};
+use crate::env::{Chance, SystemRng};
 use crate::store::{ApplyError, View};
 
 type Failure = StorageError<RaftId>;
 
 /// Owner of the newest view.
 #[derive(Debug)]
-pub(super) struct Machine {
+pub(super) struct StateMachine {
     views: watch::Sender<Arc<View>>,
     applied: Option<LogId<RaftId>>,
     membership: StoredMembership<RaftId, Node>,
     file: Arc<SnapshotFile>,
-    room: Room,
-    agreed: Agreed,
+    room: DiskSpace,
+    agreed: AgreedLevel,
     /// The ID of the member that owns it.
     member: Option<RaftId>,
 }
 
-impl Machine {
+impl StateMachine {
     /// Begins with the snapshot in `file`; the log is applied again from there on.
     ///
     /// # Errors
     /// If the snapshot is not one.
-    pub(super) fn new(file: SnapshotFile, path: &Path, room: Room, agreed: Agreed) -> Result<Self, RaftError> {
+    pub(super) fn new(
+        file: SnapshotFile,
+        path: &Path,
+        room: DiskSpace,
+        agreed: AgreedLevel,
+    ) -> Result<Self, RaftError> {
         let file = Arc::new(file);
         let mut machine = Self {
             views: watch::Sender::new(Arc::default()),
@@ -53,13 +58,13 @@ impl Machine {
             member: None,
         };
         if let Some(stored) = file.current() {
-            machine.restore(&stored.meta, view_of(&stored, path)?);
+            machine.restore(&stored.meta, view_from_snapshot(&stored, path)?);
         }
         Ok(machine)
     }
 
     /// Sets the member's ID, so that it can recognize entries written as leader.
-    pub(super) fn of(self, member: RaftId) -> Self {
+    pub(super) fn with_member_id(self, member: RaftId) -> Self {
         Self { member: Some(member), ..self }
     }
 
@@ -74,35 +79,44 @@ impl Machine {
     }
 
     /// Reads the leader's snapshot, and only then saves it: it replaces one that this release can read.
-    async fn take(&self, stored: Stored) -> Result<View, Failure> {
+    async fn decode_and_save_snapshot(&self, stored: StoredSnapshot) -> Result<View, Failure> {
         let (data, signature) = (stored.data.clone(), stored.meta.signature());
-        let view = files::run(self.room.files().as_ref(), move || read(&data).map(View::from_snapshot)).await;
+        let view =
+            files::run_blocking(self.room.files().as_ref(), move || decode_strict(&data).map(View::from_snapshot))
+                .await;
         let view = view.and_then(|view| view.map_err(std::io::Error::other));
         let view = view.map_err(|error| StorageIOError::read_snapshot(Some(signature), AnyError::new(&error)))?;
-        let older = older_snapshots(&self.views.borrow());
-        let write = || save(self.file.clone(), &self.room, stored.clone(), older);
-        self.room.write(self.file.path(), write).await.map_err(|error| unsaved(&stored, &error))?;
+        let older = snapshots_to_keep(&self.views.borrow());
+        let write = || save_snapshot(self.file.clone(), &self.room, stored.clone(), older);
+        self.room
+            .write_with_retry(self.file.path(), write)
+            .await
+            .map_err(|error| snapshot_write_error(&stored, &error))?;
         Ok(view)
     }
 
     fn restore(&mut self, meta: &SnapshotMeta<RaftId, Node>, view: View) {
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.note_level(&view);
+        self.update_agreed_level(&view);
         self.views.send_replace(Arc::new(view));
     }
 
-    fn note_level(&self, view: &View) {
+    fn update_agreed_level(&self, view: &View) {
         // Without a cluster it is not known yet, however new this release is.
-        self.agreed.note(view.cluster().map_or(0, |cluster| cluster.level));
+        self.agreed.set(view.cluster().map_or(0, |cluster| cluster.level));
     }
 
     /// Updates the newest view in place, copying only the parts that readers still hold.
-    fn carry_out(&self, index: u64, transaction: Option<&StoreTransaction>) -> Result<Outcome, Newer> {
-        let mut outcome = Err(Newer);
+    fn apply_transaction(
+        &self,
+        index: u64,
+        transaction: Option<&StoreTransaction>,
+    ) -> Result<Outcome, UnknownFieldsError> {
+        let mut outcome = Err(UnknownFieldsError);
         self.views.send_if_modified(|view| {
-            outcome = carry_out(Arc::make_mut(view), index, transaction);
-            self.note_level(view);
+            outcome = apply_transaction(Arc::make_mut(view), index, transaction);
+            self.update_agreed_level(view);
             outcome.is_ok()
         });
         outcome
@@ -115,24 +129,24 @@ impl Machine {
     "the other managers' state has parts that this release of skep does not know: upgrade skep on this node, which has \
      applied nothing of them"
 )]
-pub(crate) struct Newer;
+pub(crate) struct UnknownFieldsError;
 
 /// Reads all of a message or nothing.
 ///
 /// # Errors
 /// If it has parts that this release does not know, or is none.
-pub(crate) fn read<M: Message + Default>(bytes: &[u8]) -> Result<M, Newer> {
-    let message = M::decode(bytes).map_err(|_| Newer)?;
+pub(crate) fn decode_strict<M: Message + Default>(bytes: &[u8]) -> Result<M, UnknownFieldsError> {
+    let message = M::decode(bytes).map_err(|_| UnknownFieldsError)?;
     // A field that is not known is left out when the message is written again.
-    if message.encoded_len() == bytes.len() { Ok(message) } else { Err(Newer) }
+    if message.encoded_len() == bytes.len() { Ok(message) } else { Err(UnknownFieldsError) }
 }
 
 /// The view in the snapshot at `path`.
 ///
 /// # Errors
 /// If a newer release has written it.
-pub(super) fn view_of(stored: &Stored, path: &Path) -> Result<View, RaftError> {
-    let snapshot = read(&stored.data);
+pub(super) fn view_from_snapshot(stored: &StoredSnapshot, path: &Path) -> Result<View, RaftError> {
+    let snapshot = decode_strict(&stored.data);
     snapshot
         .map(View::from_snapshot)
         .map_err(|error| RaftError::Newer { path: path.to_owned(), reason: error.to_string() })
@@ -142,33 +156,37 @@ pub(super) fn view_of(stored: &Stored, path: &Path) -> Result<View, RaftError> {
 ///
 /// # Errors
 /// If a newer release has written it. The view is as before.
-pub(super) fn apply_one(view: &mut View, entry: &Entry<TypeConfig>) -> Result<Outcome, Newer> {
-    carry_out(view, entry.log_id.index, transaction_of(entry)?.as_ref())
+pub(super) fn apply_entry(view: &mut View, entry: &Entry<TypeConfig>) -> Result<Outcome, UnknownFieldsError> {
+    apply_transaction(view, entry.log_id.index, decode_transaction(entry)?.as_ref())
 }
 
-fn transaction_of(entry: &Entry<TypeConfig>) -> Result<Option<StoreTransaction>, Newer> {
+fn decode_transaction(entry: &Entry<TypeConfig>) -> Result<Option<StoreTransaction>, UnknownFieldsError> {
     match &entry.payload {
-        EntryPayload::Normal(transaction) => read(&transaction.0).map(Some),
+        EntryPayload::Normal(transaction) => decode_strict(&transaction.0).map(Some),
         EntryPayload::Blank | EntryPayload::Membership(_) => Ok(None),
     }
 }
 
-fn carry_out(view: &mut View, index: u64, transaction: Option<&StoreTransaction>) -> Result<Outcome, Newer> {
+fn apply_transaction(
+    view: &mut View,
+    index: u64,
+    transaction: Option<&StoreTransaction>,
+) -> Result<Outcome, UnknownFieldsError> {
     let mut refused = None;
     if let Some(transaction) = transaction {
-        view.raise(transaction.version_base);
+        view.raise_version_base(transaction.version_base);
         refused = view.apply(transaction, view.version_at(index)).err();
         if refused == Some(ApplyError::Unknown) {
-            return Err(Newer);
+            return Err(UnknownFieldsError);
         }
     }
     let version = view.version_at(index);
-    view.advance(version);
+    view.advance_version(version);
     Ok(Outcome { version, refused })
 }
 
-impl RaftStateMachine<TypeConfig> for Machine {
-    type SnapshotBuilder = Builder;
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotBuilder = ViewSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId<RaftId>>, StoredMembership<RaftId, Node>), Failure> {
         Ok((self.applied, self.membership.clone()))
@@ -188,7 +206,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 // A follower has heard of this commit with the next entry, for whose answer the leader waits.
                 tokio::task::yield_now().await;
             }
-            let applied = transaction_of(&entry).and_then(|read| self.carry_out(entry.log_id.index, read.as_ref()));
+            let applied =
+                decode_transaction(&entry).and_then(|read| self.apply_transaction(entry.log_id.index, read.as_ref()));
             outcomes.push(applied.map_err(|error| StorageIOError::apply(entry.log_id, AnyError::new(&error)))?);
             self.applied = Some(entry.log_id);
             if let EntryPayload::Membership(membership) = entry.payload {
@@ -198,8 +217,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Ok(outcomes)
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder {
+    async fn get_snapshot_builder(&mut self) -> ViewSnapshotBuilder {
+        ViewSnapshotBuilder {
             view: self.views.borrow().clone(),
             applied: self.applied,
             membership: self.membership.clone(),
@@ -217,9 +236,10 @@ impl RaftStateMachine<TypeConfig> for Machine {
         meta: &SnapshotMeta<RaftId, Node>,
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> Result<(), Failure> {
-        let stored = Stored { meta: meta.clone(), data: Arc::new(snapshot.into_inner()) };
+        let stored = StoredSnapshot { meta: meta.clone(), data: Arc::new(snapshot.into_inner()) };
         // openraft hears of no failure here while the log waits for this snapshot.
-        let view = self.take(stored).await.inspect_err(|error| self.room.fail(error.to_string()))?;
+        let view =
+            self.decode_and_save_snapshot(stored).await.inspect_err(|error| self.room.fail(error.to_string()))?;
         self.restore(meta, view);
         Ok(())
     }
@@ -231,44 +251,52 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
 /// Writes a snapshot of the view at which it was made.
 #[derive(Debug)]
-pub(super) struct Builder {
+pub(super) struct ViewSnapshotBuilder {
     view: Arc<View>,
     applied: Option<LogId<RaftId>>,
     membership: StoredMembership<RaftId, Node>,
     file: Arc<SnapshotFile>,
-    room: Room,
+    room: DiskSpace,
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Builder {
+impl RaftSnapshotBuilder<TypeConfig> for ViewSnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, Failure> {
         let at = self.applied.map_or_else(|| "0".to_owned(), |id| format!("{}-{}", id.leader_id.term, id.index));
         let meta = SnapshotMeta {
             last_log_id: self.applied,
             last_membership: self.membership.clone(),
-            snapshot_id: format!("{at}-{}", SystemChance.id()),
+            snapshot_id: format!("{at}-{}", SystemRng.id()),
         };
         let view = self.view.clone();
-        let data = files::run(self.room.files().as_ref(), move || view.snapshot().encode_to_vec()).await;
+        let data = files::run_blocking(self.room.files().as_ref(), move || view.snapshot().encode_to_vec()).await;
         let data = data.map_err(|error| StorageIOError::write_snapshot(None, AnyError::new(&error)))?;
-        let stored = Stored { meta, data: Arc::new(data) };
-        let older = older_snapshots(&self.view);
-        let write = || save(self.file.clone(), &self.room, stored.clone(), older);
-        self.room.write_aside(self.file.path(), write).await.map_err(|error| unsaved(&stored, &error))?;
+        let stored = StoredSnapshot { meta, data: Arc::new(data) };
+        let older = snapshots_to_keep(&self.view);
+        let write = || save_snapshot(self.file.clone(), &self.room, stored.clone(), older);
+        self.room
+            .write_in_background(self.file.path(), write)
+            .await
+            .map_err(|error| snapshot_write_error(&stored, &error))?;
         Ok(stored.to_openraft())
     }
 }
 
 /// As many as the swarm has set.
-fn older_snapshots(view: &View) -> u64 {
+fn snapshots_to_keep(view: &View) -> u64 {
     view.cluster().map_or(0, |cluster| cluster.spec.max_snapshots)
 }
 
 /// One attempt, outside of the async threads.
-async fn save(file: Arc<SnapshotFile>, room: &Room, stored: Stored, older: u64) -> Result<(), std::io::Error> {
-    files::run(room.files().as_ref(), move || file.save(stored, older)).await?
+async fn save_snapshot(
+    file: Arc<SnapshotFile>,
+    room: &DiskSpace,
+    stored: StoredSnapshot,
+    older: u64,
+) -> Result<(), std::io::Error> {
+    files::run_blocking(room.files().as_ref(), move || file.save(stored, older)).await?
 }
 
-fn unsaved(stored: &Stored, error: &std::io::Error) -> StorageIOError<RaftId> {
+fn snapshot_write_error(stored: &StoredSnapshot, error: &std::io::Error) -> StorageIOError<RaftId> {
     StorageIOError::write_snapshot(Some(stored.meta.signature()), AnyError::new(error))
 }
 
@@ -278,7 +306,7 @@ mod tests {
 
     use super::*;
     use crate::api::{StoreAction, store_action};
-    use crate::env::Surroundings;
+    use crate::env::AgentEnv;
     use crate::raft::log::Log;
     use crate::raft::types::Transaction;
     use crate::raft::{DiskKey, SystemFiles};
@@ -286,15 +314,16 @@ mod tests {
 
     struct OnDisk;
 
-    impl StoreBuilder<TypeConfig, Log, Machine, tempfile::TempDir> for OnDisk {
-        async fn build(&self) -> Result<(tempfile::TempDir, Log, Machine), Failure> {
+    impl StoreBuilder<TypeConfig, Log, StateMachine, tempfile::TempDir> for OnDisk {
+        async fn build(&self) -> Result<(tempfile::TempDir, Log, StateMachine), Failure> {
             let directory = tempfile::tempdir().unwrap();
             let key = Arc::new(DiskKey::new(&DiskKey::generate()).unwrap());
-            let room = Room::new(Arc::new(SystemFiles::default()), Surroundings::system().clock);
-            let log = Log::open(&directory.path().join("log"), key.clone(), room.clone(), Agreed::default()).unwrap();
+            let room = DiskSpace::new(Arc::new(SystemFiles::default()), AgentEnv::system().clock);
+            let log =
+                Log::open(&directory.path().join("log"), key.clone(), room.clone(), AgreedLevel::default()).unwrap();
             let path = directory.path().join("snapshot");
             let snapshot = SnapshotFile::open(room.files(), &path, key).unwrap();
-            let machine = Machine::new(snapshot, &path, room, Agreed::default()).unwrap();
+            let machine = StateMachine::new(snapshot, &path, room, AgreedLevel::default()).unwrap();
             Ok((directory, log, machine))
         }
     }
@@ -307,7 +336,7 @@ mod tests {
         };
         let task = crate::model::Task { id: "t".into(), ..Default::default() };
         let known = StoreTransaction { actions: vec![create(task)], time_ns: 5, ..Default::default() };
-        assert_eq!(apply_one(&mut View::default(), &entry(known.encode_to_vec())).unwrap().refused, None);
+        assert_eq!(apply_entry(&mut View::default(), &entry(known.encode_to_vec())).unwrap().refused, None);
         // A field with a number of later.
         let mut newer = known.encode_to_vec();
         prost::encoding::string::encode(900, &"later".to_owned(), &mut newer);
@@ -317,7 +346,7 @@ mod tests {
         let of_a_later_kind = StoreTransaction { actions: vec![gone], ..Default::default() }.encode_to_vec();
         for bytes in [newer, of_a_later_kind, b"\xff".to_vec()] {
             let mut view = View::default();
-            assert_eq!(apply_one(&mut view, &entry(bytes)), Err(Newer));
+            assert_eq!(apply_entry(&mut view, &entry(bytes)), Err(UnknownFieldsError));
             assert_eq!((view.tasks().len(), view.version()), (0, 0));
         }
     }
@@ -326,7 +355,7 @@ mod tests {
     async fn the_log_does_not_wait_for_a_snapshot_that_cannot_be_read_or_saved() {
         for data in [View::default().snapshot().encode_to_vec(), vec![0xff]] {
             let (directory, log, mut machine) = OnDisk.build().await.unwrap();
-            let mut log = log.behind(&machine.file);
+            let mut log = log.with_snapshot(&machine.file);
             std::fs::create_dir(directory.path().join("snapshot")).unwrap();
             let last = LogId::new(openraft::CommittedLeaderId::new(1, 1), 9);
             let meta = SnapshotMeta {

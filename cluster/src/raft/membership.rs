@@ -68,17 +68,17 @@ pub(crate) enum MembershipError {
 }
 
 /// While it lives, a leader sends no heartbeats and writes nothing.
-struct Silence<'a>(&'a RaftNode);
+struct HandoverGuard<'a>(&'a RaftNode);
 
-impl<'a> Silence<'a> {
-    fn begin(node: &'a RaftNode) -> Self {
+impl<'a> HandoverGuard<'a> {
+    fn new(node: &'a RaftNode) -> Self {
         node.handing_over.send_replace(true);
         node.raft.runtime_config().heartbeat(false);
         Self(node)
     }
 }
 
-impl Drop for Silence<'_> {
+impl Drop for HandoverGuard<'_> {
     fn drop(&mut self) {
         self.0.raft.runtime_config().heartbeat(true);
         self.0.handing_over.send_replace(false);
@@ -105,8 +105,8 @@ impl RaftNode {
         if raft_id == 0 || removed {
             return Err(MembershipError::Removed);
         }
-        self.probe(&node.addr).await?;
-        self.refuse_foreign_log(raft_id, &node.addr).await?;
+        self.probe_manager(&node.addr).await?;
+        self.reject_foreign_log(raft_id, &node.addr).await?;
         let stale: Vec<Member> =
             self.members().into_iter().filter(|m| m.node_id == node.node_id && m.raft_id != raft_id).collect();
         for member in stale {
@@ -114,20 +114,23 @@ impl RaftNode {
         }
         let known = self.members().into_iter().find(|m| m.raft_id == raft_id);
         if let Some(before) = known.as_ref().filter(|member| member.addr != node.addr) {
-            self.refuse_copy(before, &node.addr).await?;
+            self.reject_cloned_member(before, &node.addr).await?;
             // It has moved. Messages name the member that they are meant for, so that nobody is taken for another.
-            self.change(ChangeMembers::SetNodes(BTreeMap::from([(raft_id, node.clone())]))).await?;
+            self.commit_membership_change(ChangeMembers::SetNodes(BTreeMap::from([(raft_id, node.clone())]))).await?;
         }
         // Not for a learner that asks again: at every change openraft begins anew with the snapshot that is on its way.
         if known.is_none() {
-            self.change(ChangeMembers::AddNodes(BTreeMap::from([(raft_id, node.clone())]))).await?;
+            self.commit_membership_change(ChangeMembers::AddNodes(BTreeMap::from([(raft_id, node.clone())]))).await?;
         }
         if !known.is_some_and(|member| member.voter) {
-            self.catch_up(raft_id).await?;
-            self.change(ChangeMembers::AddVoterIds(BTreeSet::from([raft_id]))).await?;
+            self.wait_for_catch_up(raft_id).await?;
+            self.commit_membership_change(ChangeMembers::AddVoterIds(BTreeSet::from([raft_id]))).await?;
         }
-        self.note_member(&node.node_id, Some(ManagerStatus { raft_id, addr: node.addr.clone(), ..Default::default() }))
-            .await
+        self.store_manager_status(
+            &node.node_id,
+            Some(ManagerStatus { raft_id, addr: node.addr.clone(), ..Default::default() }),
+        )
+        .await
     }
 
     /// Removes all members of a node. Does nothing if it has none.
@@ -139,18 +142,18 @@ impl RaftNode {
         for member in self.members().into_iter().filter(|member| member.node_id == node_id) {
             self.drop_member(member.raft_id).await?;
         }
-        self.note_member(node_id, None).await
+        self.store_manager_status(node_id, None).await
     }
 
     /// Completes a change which a leader before this one left half done.
     ///
     /// # Errors
     /// Why it could not be completed.
-    pub(crate) async fn settle(&self) -> Result<(), MembershipError> {
+    pub(crate) async fn finish_joint_config(&self) -> Result<(), MembershipError> {
         let joint = self.raft.metrics().borrow().membership_config.membership().get_joint_config().len() > 1;
         if joint {
             let _one_at_a_time = self.changing.lock().await;
-            self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await?;
+            self.commit_membership_change(ChangeMembers::AddVoterIds(BTreeSet::new())).await?;
         }
         Ok(())
     }
@@ -171,7 +174,7 @@ impl RaftNode {
             return Ok(());
         }
         tracing::info!(level, "raising the swarm's schema level: every manager supports it");
-        self.write(|view| {
+        self.propose_with_retry(|view| {
             let cluster = view.cluster().filter(|cluster| cluster.level < level)?;
             Some(update(model::Cluster { level, ..model::Cluster::clone(cluster) }))
         })
@@ -179,7 +182,7 @@ impl RaftNode {
     }
 
     /// Raises the level when the last manager has been upgraded, until `stop`.
-    pub(crate) async fn keep_level(&self, stop: &CancellationToken) {
+    pub(crate) async fn run_level_upgrade(&self, stop: &CancellationToken) {
         while self.level() < LEVEL {
             // Cancel safe: both arms only wait.
             tokio::select! {
@@ -197,56 +200,56 @@ impl RaftNode {
     ///
     /// # Errors
     /// If no voter can take over, or the transfer times out.
-    pub(crate) async fn hand_over(&self) -> Result<(), MembershipError> {
+    pub(crate) async fn transfer_leadership(&self) -> Result<(), MembershipError> {
         // A member that lacks entries gets no votes, and the lease does not expire while entries are in flight.
         let (last, wait) =
-            (self.raft.metrics().borrow().last_log_index, self.raft.wait(Some(self.settings.timing.request())));
+            (self.raft.metrics().borrow().last_log_index, self.raft.wait(Some(self.settings.timing.request_timeout())));
         let committed = wait.applied_index_at_least(last, "another voter has the log").await;
         committed.map_err(|_| MembershipError::Timeout("no answer from a majority".into()))?;
         let members = self.members();
         let others = members.iter().filter(|m| m.voter && m.raft_id != self.id && self.is_reachable(m.raft_id));
-        self.hand_over_to(self.furthest(others).ok_or(MembershipError::Last)?).await
+        self.transfer_leadership_to(self.most_up_to_date_member(others).ok_or(MembershipError::Last)?).await
     }
 
     /// Which of them has most of this leader's log.
-    pub(super) fn furthest<'a>(&self, members: impl Iterator<Item = &'a Member>) -> Option<&'a Member> {
+    pub(super) fn most_up_to_date_member<'a>(&self, members: impl Iterator<Item = &'a Member>) -> Option<&'a Member> {
         let matched = self.raft.metrics().borrow().replication.clone().unwrap_or_default();
         members.max_by_key(|member| matched.get(&member.raft_id).copied())
     }
 
     /// Gives the leadership to that one. Cancel safe.
-    pub(super) async fn hand_over_to(&self, successor: &Member) -> Result<(), MembershipError> {
-        let _silence = Silence::begin(self);
+    pub(super) async fn transfer_leadership_to(&self, successor: &Member) -> Result<(), MembershipError> {
+        let _silence = HandoverGuard::new(self);
         let timing = self.settings.timing;
         let unreachable = |reason: String| MembershipError::Unreachable { addr: successor.addr.clone(), reason };
         self.settings.surroundings.clock.sleep(timing.scale(100) + timing.lease()).await;
         // Where this member's port refuses, the others have not waited to be asked.
-        if !self.elections.another_leads().await {
+        if !self.elections.other_member_is_leader().await {
             let channel =
                 self.settings.peers.channel(&successor.addr).map_err(|error| unreachable(error.to_string()))?;
             let mut request = Request::new(TakeOverRequest {});
-            request.set_timeout(timing.request());
+            request.set_timeout(timing.request_timeout());
             RaftMembershipClient::new(channel)
                 .take_over(request)
                 .await
                 .map_err(|status| unreachable(status.message().to_owned()))?;
         }
-        let (id, wait) = (self.id, self.raft.wait(Some(timing.leader_wait())));
+        let (id, wait) = (self.id, self.raft.wait(Some(timing.leader_wait_timeout())));
         let followed =
             wait.metrics(|metrics| metrics.current_leader.is_some_and(|leader| leader != id), "another leader");
         // Cancel safe: the one arm only waits, the other only asks.
         tokio::select! {
             followed = followed => followed.map(drop).map_err(|error| MembershipError::Timeout(error.to_string())),
-            error = self.look_for_successor() => Err(error),
+            error = self.wait_for_successor() => Err(error),
         }
     }
 
     /// A leader that cannot be called learns of the next only by the answer to a heartbeat. That is sent when all follow the next:
     /// before, it would hold up the election, or be answered without a leader's name. Returns if raft has stopped.
-    async fn look_for_successor(&self) -> MembershipError {
+    async fn wait_for_successor(&self) -> MembershipError {
         loop {
-            let is_elected = self.elections.another_leads().await;
-            self.settings.surroundings.clock.sleep(self.settings.timing.heartbeat()).await;
+            let is_elected = self.elections.other_member_is_leader().await;
+            self.settings.surroundings.clock.sleep(self.settings.timing.heartbeat_interval()).await;
             if is_elected && let Err(error) = self.raft.trigger().heartbeat().await {
                 return MembershipError::Core(error.to_string());
             }
@@ -260,21 +263,21 @@ impl RaftNode {
             if members.iter().filter(|member| member.voter).count() == 1 {
                 return Err(MembershipError::Last);
             }
-            self.change(ChangeMembers::RemoveVoters(BTreeSet::from([raft_id]))).await?;
+            self.commit_membership_change(ChangeMembers::RemoveVoters(BTreeSet::from([raft_id]))).await?;
         }
         if self.members().iter().any(|member| member.raft_id == raft_id) {
-            self.change(ChangeMembers::RemoveNodes(BTreeSet::from([raft_id]))).await?;
+            self.commit_membership_change(ChangeMembers::RemoveNodes(BTreeSet::from([raft_id]))).await?;
         }
-        self.note_removed(raft_id).await
+        self.store_removed_id(raft_id).await
     }
 
-    async fn change(&self, change: ChangeMembers<RaftId, Node>) -> Result<(), MembershipError> {
-        let limit = self.settings.timing.request();
+    async fn commit_membership_change(&self, change: ChangeMembers<RaftId, Node>) -> Result<(), MembershipError> {
+        let limit = self.settings.timing.request_timeout();
         let clock = &self.settings.surroundings.clock;
         let begun = clock.instant();
         loop {
             let left = limit.saturating_sub(clock.instant().saturating_duration_since(begun));
-            let result = self.limit(left, self.raft.change_membership(change.clone(), false)).await;
+            let result = self.with_timeout(left, self.raft.change_membership(change.clone(), false)).await;
             match result {
                 Err(_) => return Err(MembershipError::Timeout("no answer from a majority".into())),
                 Ok(Ok(_)) => return Ok(()),
@@ -289,9 +292,9 @@ impl RaftNode {
         }
     }
 
-    async fn catch_up(&self, raft_id: RaftId) -> Result<(), MembershipError> {
+    async fn wait_for_catch_up(&self, raft_id: RaftId) -> Result<(), MembershipError> {
         let target = self.raft.metrics().borrow().last_log_index.unwrap_or(0);
-        let wait = self.raft.wait(Some(self.settings.timing.catch_up()));
+        let wait = self.raft.wait(Some(self.settings.timing.catch_up_timeout()));
         let waited = wait.metrics(
             |metrics| {
                 let matched = metrics.replication.as_ref().and_then(|r| r.get(&raft_id)).copied().flatten();
@@ -304,34 +307,34 @@ impl RaftNode {
     }
 
     /// Sends the new manager an unprivileged request, to detect a wrong address before it counts towards the quorum.
-    async fn probe(&self, addr: &str) -> Result<(), MembershipError> {
+    async fn probe_manager(&self, addr: &str) -> Result<(), MembershipError> {
         let unreachable = |reason: String| MembershipError::Unreachable { addr: addr.to_owned(), reason };
         let channel = self.settings.peers.channel(addr).map_err(|error| unreachable(error.to_string()))?;
         let mut request = Request::new(GetRootCaRequest {});
-        request.set_timeout(self.settings.timing.connect());
+        request.set_timeout(self.settings.timing.connect_timeout());
         match CaClient::new(channel).get_root_ca(request).await {
             Ok(_) => Ok(()),
             Err(status) => {
                 self.settings.peers.forget(addr);
-                Err(unreachable(crate::transport::explain(&status)))
+                Err(unreachable(crate::transport::describe_status(&status)))
             }
         }
     }
 
     /// Rejects a clone of a member's host, which believes that it has moved to `addr` and would replace the running
     /// member.
-    async fn refuse_copy(&self, member: &Member, addr: &str) -> Result<(), MembershipError> {
+    async fn reject_cloned_member(&self, member: &Member, addr: &str) -> Result<(), MembershipError> {
         let before = Node { node_id: member.node_id.clone(), addr: member.addr.clone() };
         let stays = match member.raft_id == self.id {
             true => addr != self.settings.addr,
-            false => self.elections.finds(member.raft_id, &before).await,
+            false => self.elections.is_reachable_at(member.raft_id, &before).await,
         };
         if stays { Err(MembershipError::Twice(before.addr)) } else { Ok(()) }
     }
 
     /// Rejects a non-member that has log entries. They may predate the swarm's recreation from a state too old to list
     /// its ID as removed, and Raft would take them for its own.
-    async fn refuse_foreign_log(&self, raft_id: RaftId, addr: &str) -> Result<(), MembershipError> {
+    async fn reject_foreign_log(&self, raft_id: RaftId, addr: &str) -> Result<(), MembershipError> {
         let is_member = || self.members().iter().any(|member| member.raft_id == raft_id);
         if is_member() || !self.has_entries(addr).await? {
             return Ok(());
@@ -346,19 +349,19 @@ impl RaftNode {
         let unreachable = |reason: String| MembershipError::Unreachable { addr: addr.to_owned(), reason };
         let channel = self.settings.peers.channel(addr).map_err(|error| unreachable(error.to_string()))?;
         let mut request = Request::new(PositionRequest {});
-        request.set_timeout(self.settings.timing.connect());
+        request.set_timeout(self.settings.timing.connect_timeout());
         match RaftMembershipClient::new(channel).position(request).await {
             Ok(answer) => Ok(answer.into_inner().newest.is_some()),
             // It has a state, in which this leader is no manager.
             Err(status) if status.code() == Code::PermissionDenied => Ok(true),
             // An earlier release does not say.
             Err(status) if status.code() == Code::Unimplemented => Ok(false),
-            Err(status) => Err(unreachable(crate::transport::explain(&status))),
+            Err(status) => Err(unreachable(crate::transport::describe_status(&status))),
         }
     }
 
-    async fn note_member(&self, node_id: &str, status: Option<ManagerStatus>) -> Result<(), MembershipError> {
-        self.write(|view| {
+    async fn store_manager_status(&self, node_id: &str, status: Option<ManagerStatus>) -> Result<(), MembershipError> {
+        self.propose_with_retry(|view| {
             let node = view.nodes().get(node_id)?;
             // A manager that cannot write never sees that its error was stored, and keeps reporting it.
             if node.manager_status.clone().map(|noted| ManagerStatus { trouble: String::new(), ..noted }) == status {
@@ -371,8 +374,8 @@ impl RaftNode {
         .await
     }
 
-    async fn note_trouble(&self, node_id: &str, trouble: &str) -> Result<(), MembershipError> {
-        self.write(|view| {
+    async fn store_manager_error(&self, node_id: &str, trouble: &str) -> Result<(), MembershipError> {
+        self.propose_with_retry(|view| {
             let mut node = model::Node::clone(view.nodes().get(node_id)?);
             let status = node.manager_status.as_mut().filter(|status| status.trouble != trouble)?;
             trouble.clone_into(&mut status.trouble);
@@ -381,8 +384,8 @@ impl RaftNode {
         .await
     }
 
-    async fn note_removed(&self, raft_id: RaftId) -> Result<(), MembershipError> {
-        self.write(|view| {
+    async fn store_removed_id(&self, raft_id: RaftId) -> Result<(), MembershipError> {
+        self.propose_with_retry(|view| {
             let mut cluster = model::Cluster::clone(view.cluster()?);
             if cluster.removed_raft_ids.contains(&raft_id) {
                 return None;
@@ -395,7 +398,10 @@ impl RaftNode {
         .await
     }
 
-    async fn write(&self, decide: impl Fn(&crate::store::View) -> Option<StoreAction>) -> Result<(), MembershipError> {
+    async fn propose_with_retry(
+        &self,
+        decide: impl Fn(&crate::store::View) -> Option<StoreAction>,
+    ) -> Result<(), MembershipError> {
         loop {
             let Some(action) = decide(&self.view()) else { return Ok(()) };
             match self.propose(vec![action]).await {
@@ -419,7 +425,7 @@ impl MembershipService {
     }
 }
 
-fn status(error: &MembershipError) -> Status {
+fn to_grpc_status(error: &MembershipError) -> Status {
     match error {
         MembershipError::NotLeader | MembershipError::Timeout(_) | MembershipError::Store(_) => {
             crate::error::status(Code::Unavailable, ErrorKind::NoQuorum, crate::error::chain(error))
@@ -453,10 +459,10 @@ impl RaftMembership for MembershipService {
         let added = tokio::spawn(async move {
             let node_id = node.node_id.clone();
             raft.admit_member(request.raft_id, node, request.level).await?;
-            raft.note_trouble(&node_id, &request.trouble).await
+            raft.store_manager_error(&node_id, &request.trouble).await
         })
         .await;
-        added.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| status(&error))?;
+        added.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| to_grpc_status(&error))?;
         let members = self.raft.members().into_iter();
         let members = members.map(|m| RaftMember { raft_id: m.raft_id, node_id: m.node_id, addr: m.addr }).collect();
         let cluster_id = view.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default();
@@ -473,7 +479,7 @@ impl RaftMembership for MembershipService {
         let raft = self.raft.clone();
         #[expect(clippy::disallowed_methods, reason = "awaited here; goes on when the caller hangs up")]
         let removed = tokio::spawn(async move { raft.remove_node(&request.node_id).await }).await;
-        removed.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| status(&error))?;
+        removed.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| to_grpc_status(&error))?;
         Ok(Response::new(LeaveRaftResponse {}))
     }
 
@@ -485,7 +491,7 @@ impl RaftMembership for MembershipService {
 
     async fn reach(&self, request: Request<ReachRequest>) -> Result<Response<ReachResponse>, Status> {
         let wanted = request.into_inner().raft_ids;
-        Ok(Response::new(ReachResponse { raft_ids: self.raft.reach(&wanted).await }))
+        Ok(Response::new(ReachResponse { raft_ids: self.raft.probe_members(&wanted).await }))
     }
 
     async fn position(&self, _request: Request<PositionRequest>) -> Result<Response<PositionResponse>, Status> {

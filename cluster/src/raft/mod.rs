@@ -26,11 +26,11 @@ mod thread;
 mod types;
 
 pub(crate) use self::encryption::DiskKey;
-pub(crate) use self::reachability::Port;
+pub(crate) use self::reachability::ReachabilityMonitor;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use files::OpenFile;
 pub(crate) use files::{FileSystem, SystemFiles};
-pub(crate) use machine::read as read_whole;
+pub(crate) use machine::decode_strict as read_whole;
 pub(crate) use membership::MembershipService;
 pub(crate) use node::{Leadership, Member, RaftNode, RaftSettings};
 pub(crate) use service::RaftService;
@@ -50,13 +50,13 @@ pub(crate) fn last_known_view(dir: &Path, key: Arc<DiskKey>) -> Result<View, Raf
     let path = dir.join("snapshot");
     let snapshot = snapshot::SnapshotFile::open(Arc::new(SystemFiles::default()), &path, key.clone())?.current();
     let (mut view, applied) = match &snapshot {
-        Some(stored) => (machine::view_of(stored, &path)?, stored.meta.last_log_id),
+        Some(stored) => (machine::view_from_snapshot(stored, &path)?, stored.meta.last_log_id),
         None => (View::default(), None),
     };
     let path = dir.join("log");
     let Some(content) = disk::load(&SystemFiles::default(), &path, &key)? else { return Ok(view) };
     for entry in content.memory.entries().filter(|entry| Some(entry.log_id.index) > applied.map(|id| id.index)) {
-        machine::apply_one(&mut view, entry)
+        machine::apply_entry(&mut view, entry)
             .map_err(|error| RaftError::Newer { path: path.clone(), reason: error.to_string() })?;
     }
     Ok(view)

@@ -19,37 +19,37 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::codec::Form;
+use super::codec::Codec;
 use super::election::PreVote;
-use super::log::Tip;
+use super::log::LogProgress;
 use super::types::{Node, RaftId, TypeConfig};
 use crate::api::RaftMessage;
 use crate::api::raft_client::RaftClient;
 use crate::env::Clock;
 use crate::timing::Timing;
-use crate::transport::{Lane, Peers};
+use crate::transport::{ConnectionKind, Peers};
 
 /// Largest raft message: a snapshot's part or a batch of entries, encoded.
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// How long a commit notification waits for another entry to carry it.
-const LINGER: Duration = Duration::from_millis(2);
+const COMMIT_PIGGYBACK_DELAY: Duration = Duration::from_millis(2);
 /// Under continuous writes, a member that the quorum does not need gets entries at most this often, batched into one
 /// message and one sync. If it is needed after all, a write is delayed by twice this.
-const SPARE_PAUSE: Duration = Duration::from_millis(5);
+const NON_QUORUM_BATCH_DELAY: Duration = Duration::from_millis(5);
 /// On a narrow link a heartbeat would be late behind entries of more bytes.
 const LARGE_BYTES: usize = 16 << 10;
 
 /// When each member last responded, and which are unresponsive.
 #[derive(Debug, Clone)]
-pub(super) struct Heard {
-    members: Arc<Mutex<HashMap<RaftId, Member>>>,
+pub(super) struct PeerLiveness {
+    members: Arc<Mutex<HashMap<RaftId, PeerStatus>>>,
     clock: Arc<dyn Clock>,
     timing: Timing,
 }
 
 #[derive(Debug, Default)]
-struct Member {
+struct PeerStatus {
     answered: Option<Instant>,
     /// Of the swarm's state, as it has said last.
     level: u32,
@@ -59,26 +59,26 @@ struct Member {
     silent: bool,
 }
 
-impl Heard {
+impl PeerLiveness {
     /// Starts with no members.
     pub(super) fn new(clock: Arc<dyn Clock>, timing: Timing) -> Self {
         Self { members: Arc::default(), clock, timing }
     }
 
-    fn with<T>(&self, member: RaftId, work: impl FnOnce(&mut Member) -> T) -> T {
+    fn with_peer<T>(&self, member: RaftId, work: impl FnOnce(&mut PeerStatus) -> T) -> T {
         work(self.members.lock().unwrap_or_else(PoisonError::into_inner).entry(member).or_default())
     }
 
-    fn note(&self, member: RaftId, addr: &str, answer: &RaftMessage) {
+    fn record_response(&self, member: RaftId, addr: &str, answer: &RaftMessage) {
         let now = self.clock.instant();
-        let back = self.with(member, |member| {
+        let back = self.with_peer(member, |member| {
             (member.answered, member.level) = (Some(now), answer.level);
             std::mem::take(&mut member.silent)
         });
         if back {
             tracing::info!(addr, "the manager answers again");
         }
-        if self.is_out_of_step(member, answer.limits_percent) {
+        if self.is_new_time_scale_mismatch(member, answer.limits_percent) {
             let (percent, own) = (answer.limits_percent, self.timing.percent());
             tracing::warn!(
                 addr,
@@ -91,14 +91,14 @@ impl Heard {
     }
 
     /// Whether a member says for the first time that its time limits are not this one's.
-    fn is_out_of_step(&self, member: RaftId, percent: u64) -> bool {
-        let before = self.with(member, |member| std::mem::replace(&mut member.limits_percent, percent));
+    fn is_new_time_scale_mismatch(&self, member: RaftId, percent: u64) -> bool {
+        let before = self.with_peer(member, |member| std::mem::replace(&mut member.limits_percent, percent));
         percent != before && percent != 0 && percent != self.timing.percent()
     }
 
-    fn note_silence(&self, member: RaftId, addr: &str, reason: &str) {
+    fn record_no_response(&self, member: RaftId, addr: &str, reason: &str) {
         // It may come back running an earlier release.
-        let noted = self.with(member, |member| {
+        let noted = self.with_peer(member, |member| {
             member.level = 0;
             std::mem::replace(&mut member.silent, true)
         });
@@ -108,14 +108,14 @@ impl Heard {
     }
 
     /// Whether `member` has answered within `limit`.
-    pub(super) fn within(&self, member: RaftId, limit: Duration) -> bool {
-        let answered = self.with(member, |member| member.answered);
+    pub(super) fn responded_within(&self, member: RaftId, limit: Duration) -> bool {
+        let answered = self.with_peer(member, |member| member.answered);
         answered.is_some_and(|at| self.clock.instant().saturating_duration_since(at) < limit)
     }
 
     /// Which level of the swarm's state `member` knows.
     pub(super) fn level(&self, member: RaftId) -> u32 {
-        self.with(member, |member| member.level)
+        self.with_peer(member, |member| member.level)
     }
 }
 
@@ -123,13 +123,13 @@ impl Heard {
 #[derive(Debug, Clone)]
 pub(super) struct Network {
     peers: Arc<Peers>,
-    heard: Heard,
-    tip: watch::Receiver<Tip>,
+    heard: PeerLiveness,
+    tip: watch::Receiver<LogProgress>,
 }
 
 impl Network {
     /// Over the connections in `peers`; answers are noted in `heard`. The own log tells of its `tip`.
-    pub(super) fn new(peers: Arc<Peers>, heard: Heard, tip: watch::Receiver<Tip>) -> Self {
+    pub(super) fn new(peers: Arc<Peers>, heard: PeerLiveness, tip: watch::Receiver<LogProgress>) -> Self {
         Self { peers, heard, tip }
     }
 }
@@ -139,16 +139,16 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
     async fn new_client(&mut self, target: RaftId, node: &Node) -> Connection {
         let Self { peers, heard, tip } = self.clone();
-        let line = Arc::new(Line { peers, heard, target, addr: node.addr.clone() });
+        let line = Arc::new(PeerClient { peers, heard, target, addr: node.addr.clone() });
         Connection { line, tip, delivery: None, has_delivered: false, is_spare: false, confirmed: None }
     }
 }
 
 /// The way to one member.
 #[derive(Debug)]
-struct Line {
+struct PeerClient {
     peers: Arc<Peers>,
-    heard: Heard,
+    heard: PeerLiveness,
     target: RaftId,
     addr: String,
 }
@@ -156,9 +156,9 @@ struct Line {
 /// The same for one term, with what was sent there.
 #[derive(Debug)]
 pub(super) struct Connection {
-    line: Arc<Line>,
-    tip: watch::Receiver<Tip>,
-    delivery: Option<Delivery>,
+    line: Arc<PeerClient>,
+    tip: watch::Receiver<LogProgress>,
+    delivery: Option<InFlightAppend>,
     /// The last message had entries, and the member has taken them.
     has_delivered: bool,
     /// A majority had them before that.
@@ -167,25 +167,25 @@ pub(super) struct Connection {
     confirmed: Option<LogId<RaftId>>,
 }
 
-type Appended = Result<AppendEntriesResponse<RaftId>, RPCError<RaftId, Node, RaftError<RaftId>>>;
+type AppendResult = Result<AppendEntriesResponse<RaftId>, RPCError<RaftId, Node, RaftError<RaftId>>>;
 
 /// Entries in flight. openraft allows them one heartbeat interval and then retries; restarted each time, they would
 /// never cross a slow link.
 #[derive(Debug, Clone)]
-struct Delivery {
+struct InFlightAppend {
     after: Option<LogId<RaftId>>,
     last: LogId<RaftId>,
     /// For heartbeats meanwhile.
-    beside: Lane,
+    beside: ConnectionKind,
     answer: Shared<BoxFuture<'static, Result<Vec<u8>, Status>>>,
 }
 
 #[derive(Debug, thiserror::Error)]
 #[error("the next entry takes its place")]
-struct Overtaken;
+struct Superseded;
 
 enum Method {
-    Append(Lane),
+    Append(ConnectionKind),
     Vote,
     PreVote,
     Snapshot,
@@ -193,7 +193,7 @@ enum Method {
 
 /// What a member says to [`PreVote`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Answer {
+pub(super) enum PreVoteResponse {
     /// It would vote for this one.
     Yes,
     /// It would not.
@@ -206,9 +206,10 @@ pub(super) enum Answer {
     Silent,
 }
 
-impl Line {
-    fn client(&self, lane: Lane) -> Result<RaftClient<Channel>, Status> {
-        let channel = self.peers.lane(&self.addr, lane).map_err(|error| Status::unavailable(error.to_string()))?;
+impl PeerClient {
+    fn client(&self, lane: ConnectionKind) -> Result<RaftClient<Channel>, Status> {
+        let channel =
+            self.peers.channel_for(&self.addr, lane).map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(RaftClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
@@ -216,7 +217,7 @@ impl Line {
 
     async fn exchange(&self, method: Method, payload: Vec<u8>, limit: Duration) -> Result<Vec<u8>, Status> {
         let request = RaftMessage { payload, to: self.target, ..RaftMessage::default() };
-        let mut client = self.client(if let Method::Append(lane) = method { lane } else { Lane::Calls })?;
+        let mut client = self.client(if let Method::Append(lane) = method { lane } else { ConnectionKind::Calls })?;
         let call = async {
             match method {
                 Method::Append(_) => client.append_entries(request).await,
@@ -225,11 +226,13 @@ impl Line {
                 Method::Snapshot => client.install_snapshot(request).await,
             }
         };
-        let answer = self.heard.clock.limit(limit, call).await;
+        let answer = self.heard.clock.timeout(limit, call).await;
         let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
         match &answer {
-            Ok(answer) => self.heard.note(self.target, &self.addr, answer.get_ref()),
-            Err(status) => self.heard.note_silence(self.target, &self.addr, &crate::transport::explain(status)),
+            Ok(answer) => self.heard.record_response(self.target, &self.addr, answer.get_ref()),
+            Err(status) => {
+                self.heard.record_no_response(self.target, &self.addr, &crate::transport::describe_status(status))
+            }
         }
         Ok(answer?.into_inner().payload)
     }
@@ -240,31 +243,35 @@ impl Line {
         rpc: &(impl Serialize + Sync),
         limit: Duration,
     ) -> Result<A, RPCError<RaftId, Node, RaftError<RaftId, E>>> {
-        self.read(self.exchange(method, self.write(rpc)?, limit).await)
+        self.decode_response(self.exchange(method, self.encode_request(rpc)?, limit).await)
     }
 
     /// The same message without its entries.
-    async fn beat(&self, rpc: &AppendEntriesRequest<TypeConfig>, lane: Lane) -> Appended {
+    async fn send_heartbeat(&self, rpc: &AppendEntriesRequest<TypeConfig>, lane: ConnectionKind) -> AppendResult {
         let empty = AppendEntriesRequest::<TypeConfig> { entries: Vec::new(), ..*rpc };
-        self.call(Method::Append(lane), &empty, self.heard.timing.follower()).await
+        self.call(Method::Append(lane), &empty, self.heard.timing.follower_timeout()).await
     }
 
     /// A heartbeat, after a while: openraft sends none as long as entries are on their way.
-    async fn beat_beside(&self, rpc: &AppendEntriesRequest<TypeConfig>, lane: Lane) -> Appended {
-        self.heard.clock.sleep(self.heard.timing.heartbeat() / 2).await;
-        self.beat(rpc, lane).await
+    async fn send_delayed_heartbeat(
+        &self,
+        rpc: &AppendEntriesRequest<TypeConfig>,
+        lane: ConnectionKind,
+    ) -> AppendResult {
+        self.heard.clock.sleep(self.heard.timing.heartbeat_interval() / 2).await;
+        self.send_heartbeat(rpc, lane).await
     }
 
-    fn write(&self, rpc: &impl Serialize) -> Result<Vec<u8>, NetworkError> {
-        Form::of_level(self.heard.level(self.target)).write(rpc).map_err(|error| NetworkError::new(&error))
+    fn encode_request(&self, rpc: &impl Serialize) -> Result<Vec<u8>, NetworkError> {
+        Codec::for_level(self.heard.level(self.target)).encode(rpc).map_err(|error| NetworkError::new(&error))
     }
 
     #[allow(clippy::result_large_err, reason = "it is openraft's")]
-    fn read<A: DeserializeOwned, E: std::error::Error + DeserializeOwned>(
+    fn decode_response<A: DeserializeOwned, E: std::error::Error + DeserializeOwned>(
         &self,
         answer: Result<Vec<u8>, Status>,
     ) -> Result<A, RPCError<RaftId, Node, RaftError<RaftId, E>>> {
-        let answer = answer.map_err(|status| failure(&status))?;
+        let answer = answer.map_err(|status| to_rpc_error(&status))?;
         let result: Result<A, RaftError<RaftId, E>> =
             serde_json::from_slice(&answer).map_err(|error| NetworkError::new(&error))?;
         result.map_err(|error| match error {
@@ -277,21 +284,22 @@ impl Line {
 
 impl Connection {
     /// Sends the entries up to `last`, or goes on waiting for the first of them.
-    async fn deliver(&mut self, rpc: &AppendEntriesRequest<TypeConfig>, last: LogId<RaftId>) -> Appended {
+    async fn send_entries(&mut self, rpc: &AppendEntriesRequest<TypeConfig>, last: LogId<RaftId>) -> AppendResult {
         // A member with a backlog would fall further behind if delayed.
         if std::mem::take(&mut self.is_spare) && Some(last) >= self.tip.borrow().appended {
-            self.line.heard.clock.sleep(SPARE_PAUSE).await;
+            self.line.heard.clock.sleep(NON_QUORUM_BATCH_DELAY).await;
         }
         let begun = self.delivery.take().filter(|begun| begun.after == rpc.prev_log_id && begun.last <= last);
         let is_resumed = begun.is_some();
         let delivery = match begun {
             Some(begun) => begun,
             None => {
-                let (line, payload) = (self.line.clone(), self.line.write(rpc)?);
-                let limit = line.heard.timing.transfer(payload.len());
-                let beside = if payload.len() > LARGE_BYTES { Lane::Heartbeats } else { Lane::Calls };
-                let answer = async move { line.exchange(Method::Append(Lane::Calls), payload, limit).await };
-                Delivery { after: rpc.prev_log_id, last, beside, answer: answer.boxed().shared() }
+                let (line, payload) = (self.line.clone(), self.line.encode_request(rpc)?);
+                let limit = line.heard.timing.transfer_timeout(payload.len());
+                let beside =
+                    if payload.len() > LARGE_BYTES { ConnectionKind::Heartbeats } else { ConnectionKind::Calls };
+                let answer = async move { line.exchange(Method::Append(ConnectionKind::Calls), payload, limit).await };
+                InFlightAppend { after: rpc.prev_log_id, last, beside, answer: answer.boxed().shared() }
             }
         };
         self.delivery = Some(delivery.clone());
@@ -299,16 +307,16 @@ impl Connection {
         let (answer, reached) = tokio::select! {
             biased;
             answer = delivery.answer => {
-                let answer = match self.line.read(answer).inspect_err(|_| self.delivery = None)? {
+                let answer = match self.line.decode_response(answer).inspect_err(|_| self.delivery = None)? {
                     // openraft would take it that the member follows now, however long ago it has said so.
-                    AppendEntriesResponse::Success if is_resumed => self.line.beat(rpc, Lane::Calls).await?,
+                    AppendEntriesResponse::Success if is_resumed => self.line.send_heartbeat(rpc, ConnectionKind::Calls).await?,
                     answer => answer,
                 };
                 self.delivery = None;
                 (answer, Some(delivery.last))
             }
             // openraft accepts no progress report for a member with an empty log.
-            answer = self.line.beat_beside(rpc, delivery.beside), if rpc.prev_log_id.is_some() => (answer?, rpc.prev_log_id),
+            answer = self.line.send_delayed_heartbeat(rpc, delivery.beside), if rpc.prev_log_id.is_some() => (answer?, rpc.prev_log_id),
         };
         Ok(match answer {
             AppendEntriesResponse::Success if reached < Some(last) => AppendEntriesResponse::PartialSuccess(reached),
@@ -321,29 +329,29 @@ impl Connection {
 
     /// Whether a message is better left out. After each entry openraft tells a member that it is committed, and sends no other
     /// until that is answered; but the next entry tells so, too.
-    async fn is_overtaken(&mut self, rpc: &AppendEntriesRequest<TypeConfig>) -> bool {
+    async fn is_superseded(&mut self, rpc: &AppendEntriesRequest<TypeConfig>) -> bool {
         if !std::mem::take(&mut self.has_delivered) || !rpc.entries.is_empty() {
             return false;
         }
         let next = self.tip.wait_for(|tip| tip.appended > rpc.prev_log_id);
-        self.line.heard.clock.limit(LINGER, next).await.is_ok_and(|next| next.is_ok())
+        self.line.heard.clock.timeout(COMMIT_PIGGYBACK_DELAY, next).await.is_ok_and(|next| next.is_ok())
     }
 
     /// Asks whether the member would vote for this one.
-    pub(super) async fn pre_vote(&self, question: PreVote, limit: Duration) -> Answer {
-        let Ok(payload) = serde_json::to_vec(&question) else { return Answer::Silent };
+    pub(super) async fn pre_vote(&self, question: PreVote, limit: Duration) -> PreVoteResponse {
+        let Ok(payload) = serde_json::to_vec(&question) else { return PreVoteResponse::Silent };
         match self.line.exchange(Method::PreVote, payload, limit).await {
-            Ok(answer) => serde_json::from_slice(&answer).unwrap_or(Answer::No),
+            Ok(answer) => serde_json::from_slice(&answer).unwrap_or(PreVoteResponse::No),
             // A release that does not know the question votes without having been asked.
-            Err(status) if status.code() == Code::Unimplemented => Answer::Yes,
-            Err(status) if status.code() == Code::Unavailable => Answer::Gone,
-            Err(_) => Answer::Silent,
+            Err(status) if status.code() == Code::Unimplemented => PreVoteResponse::Yes,
+            Err(status) if status.code() == Code::Unavailable => PreVoteResponse::Gone,
+            Err(_) => PreVoteResponse::Silent,
         }
     }
 }
 
 /// After anything but an unreachable member openraft tries again at once. That is for where time has passed already.
-fn failure<E: std::error::Error>(status: &Status) -> RPCError<RaftId, Node, E> {
+fn to_rpc_error<E: std::error::Error>(status: &Status) -> RPCError<RaftId, Node, E> {
     match status.code() {
         Code::DeadlineExceeded => NetworkError::new(status).into(),
         // Includes a peer that accepts the connection and then closes it.
@@ -352,17 +360,17 @@ fn failure<E: std::error::Error>(status: &Status) -> RPCError<RaftId, Node, E> {
 }
 
 impl RaftNetwork<TypeConfig> for Connection {
-    async fn append_entries(&mut self, rpc: AppendEntriesRequest<TypeConfig>, option: RPCOption) -> Appended {
-        if self.is_overtaken(&rpc).await {
+    async fn append_entries(&mut self, rpc: AppendEntriesRequest<TypeConfig>, option: RPCOption) -> AppendResult {
+        if self.is_superseded(&rpc).await {
             // To raft it is lost, as any message may be.
-            return Err(NetworkError::new(&Overtaken).into());
+            return Err(NetworkError::new(&Superseded).into());
         }
         let synced = self.tip.wait_for(|tip| tip.has_synced(rpc.leader_commit)).await.map(drop);
         synced.map_err(|error| Unreachable::new(&error))?;
         let last = rpc.entries.last().map(|entry| entry.log_id);
         let answer = match last {
-            Some(last) => self.deliver(&rpc, last).await,
-            None => self.line.call(Method::Append(Lane::Calls), &rpc, option.hard_ttl()).await,
+            Some(last) => self.send_entries(&rpc, last).await,
+            None => self.line.call(Method::Append(ConnectionKind::Calls), &rpc, option.hard_ttl()).await,
         };
         self.has_delivered = last.is_some() && matches!(answer, Ok(AppendEntriesResponse::Success));
         self.is_spare = self.has_delivered && last <= self.tip.borrow().accepted;
@@ -404,23 +412,23 @@ mod tests {
     use openraft::{CommittedLeaderId, Vote};
 
     use super::*;
-    use crate::env::{HandClock, SystemClock};
+    use crate::env::{ManualClock, SystemClock};
     use crate::transport::WireError;
 
     #[test]
     fn a_manager_with_other_time_limits_is_named_once() {
-        let heard = Heard::new(Arc::new(SystemClock), Timing::default());
-        let told = [0, 100, 400, 400, 100, 400].map(|percent| heard.is_out_of_step(1, percent));
+        let heard = PeerLiveness::new(Arc::new(SystemClock), Timing::default());
+        let told = [0, 100, 400, 400, 100, 400].map(|percent| heard.is_new_time_scale_mismatch(1, percent));
         assert_eq!(told, [false, false, true, false, false, true]);
-        assert!(heard.is_out_of_step(2, Timing::scaled(4.0).percent()));
+        assert!(heard.is_new_time_scale_mismatch(2, Timing::scaled(4.0).percent()));
     }
 
     #[test]
     fn who_refuses_at_once_is_not_asked_again_at_once() {
         for refusal in [Status::cancelled("connection closed"), Status::unavailable("gone"), Status::unknown("reset")] {
-            assert!(matches!(failure::<RaftError<RaftId>>(&refusal), RPCError::Unreachable(_)), "{refusal}");
+            assert!(matches!(to_rpc_error::<RaftError<RaftId>>(&refusal), RPCError::Unreachable(_)), "{refusal}");
         }
-        assert!(matches!(failure::<RaftError<RaftId>>(&Status::deadline_exceeded("late")), RPCError::Network(_)));
+        assert!(matches!(to_rpc_error::<RaftError<RaftId>>(&Status::deadline_exceeded("late")), RPCError::Network(_)));
     }
 
     fn id(index: u64) -> LogId<RaftId> {
@@ -428,11 +436,11 @@ mod tests {
     }
 
     /// A connection on which whatever is sent fails at once, from a log of five entries.
-    async fn to_nobody() -> (Connection, Arc<HandClock>, watch::Sender<Tip>) {
-        let clock = Arc::new(HandClock::at(0));
-        let tip = watch::Sender::new(Tip { appended: Some(id(5)), ..Tip::default() });
-        let peers = Arc::new(Peers::over(|addr| Err(WireError::Address(addr.to_owned()))));
-        let mut network = Network::new(peers, Heard::new(clock.clone(), Timing::default()), tip.subscribe());
+    async fn to_nobody() -> (Connection, Arc<ManualClock>, watch::Sender<LogProgress>) {
+        let clock = Arc::new(ManualClock::starting_at(0));
+        let tip = watch::Sender::new(LogProgress { appended: Some(id(5)), ..LogProgress::default() });
+        let peers = Arc::new(Peers::with_connector(|addr| Err(WireError::Address(addr.to_owned()))));
+        let mut network = Network::new(peers, PeerLiveness::new(clock.clone(), Timing::default()), tip.subscribe());
         (network.new_client(2, &Node::default()).await, clock, tip)
     }
 
@@ -446,8 +454,8 @@ mod tests {
     async fn nobody_hears_of_a_commit_before_the_leaders_disk_has_it() {
         let (mut connection, _, tip) = to_nobody().await;
         tip.send_modify(|tip| tip.unsynced = Some(5));
-        assert!(connection.append_entries(news(4), RPCOption::new(LINGER)).now_or_never().is_some());
-        let mut telling = pin!(connection.append_entries(news(5), RPCOption::new(LINGER)));
+        assert!(connection.append_entries(news(4), RPCOption::new(COMMIT_PIGGYBACK_DELAY)).now_or_never().is_some());
+        let mut telling = pin!(connection.append_entries(news(5), RPCOption::new(COMMIT_PIGGYBACK_DELAY)));
         assert!(telling.as_mut().now_or_never().is_none());
         tip.send_modify(|tip| tip.unsynced = None);
         assert!(telling.now_or_never().is_some());
@@ -458,8 +466,9 @@ mod tests {
         let (mut connection, ..) = to_nobody().await;
         let taken = Ok::<_, RaftError<RaftId>>(AppendEntriesResponse::<RaftId>::Success);
         let answer = std::future::ready(Ok(serde_json::to_vec(&taken).unwrap())).boxed().shared();
-        connection.delivery = Some(Delivery { after: Some(id(3)), last: id(5), beside: Lane::Calls, answer });
-        connection.deliver(&news(3), id(5)).await.unwrap_err();
+        connection.delivery =
+            Some(InFlightAppend { after: Some(id(3)), last: id(5), beside: ConnectionKind::Calls, answer });
+        connection.send_entries(&news(3), id(5)).await.unwrap_err();
         assert!(connection.delivery.is_some(), "the entries would be sent again");
     }
 
@@ -468,24 +477,24 @@ mod tests {
         let ((mut connection, ..), rpc) = (to_nobody().await, news(3));
         for (is_spare, last, waits) in [(true, 5, true), (true, 4, false), (false, 5, false)] {
             connection.is_spare = is_spare;
-            assert_eq!(connection.deliver(&rpc, id(last)).now_or_never().is_none(), waits);
+            assert_eq!(connection.send_entries(&rpc, id(last)).now_or_never().is_none(), waits);
         }
     }
 
     #[tokio::test]
     async fn only_the_news_of_a_commit_waits_for_the_next_entry_and_not_for_long() {
         let ((mut connection, clock, tip), news) = (to_nobody().await, news(5));
-        assert_eq!(connection.is_overtaken(&news).now_or_never(), Some(false), "a heartbeat, or a reader's question");
+        assert_eq!(connection.is_superseded(&news).now_or_never(), Some(false), "a heartbeat, or a reader's question");
         for is_followed in [false, true] {
             connection.has_delivered = true;
-            let mut waiting = pin!(connection.is_overtaken(&news));
+            let mut waiting = pin!(connection.is_superseded(&news));
             assert_eq!(waiting.as_mut().now_or_never(), None);
             match is_followed {
                 true => tip.send_modify(|tip| tip.appended = Some(id(6))),
-                false => clock.advance(LINGER),
+                false => clock.advance(COMMIT_PIGGYBACK_DELAY),
             }
             assert_eq!(waiting.now_or_never(), Some(is_followed));
         }
-        assert_eq!(connection.is_overtaken(&news).now_or_never(), Some(false), "never twice in a row");
+        assert_eq!(connection.is_superseded(&news).now_or_never(), Some(false), "never twice in a row");
     }
 }

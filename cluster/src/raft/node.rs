@@ -15,20 +15,20 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::codec::Agreed;
+use super::codec::AgreedLevel;
 use super::disk_full;
-use super::disk_full::Room;
-use super::election::{Contact, Elections};
-use super::files::{FileSystem, context};
+use super::disk_full::DiskSpace;
+use super::election::{Elections, LeaderContact};
+use super::files::{FileSystem, file_error};
 use super::log::Log;
-use super::machine::Machine;
-use super::network::{Heard, Network};
+use super::machine::StateMachine;
+use super::network::{Network, PeerLiveness};
 use super::snapshot::SnapshotFile;
 use super::types::{Node, RaftId, Transaction, TypeConfig};
 use super::{DiskKey, RaftError, RaftService};
 use crate::api::{PositionResponse, StoreAction, StoreTransaction};
-use crate::env::{Clock, Elapsed, Surroundings};
-use crate::store::{ProposeError, Store, View, level_of, understood};
+use crate::env::{AgentEnv, Clock, Elapsed};
+use crate::store::{ProposeError, Store, View, downgrade_for_managers, schema_level};
 use crate::timing::Timing;
 use crate::transport::Peers;
 
@@ -40,14 +40,14 @@ const LOG_BYTES_KEPT: usize = 16 << 20;
 const LOG_BYTES_MAX: usize = 64 << 20;
 /// Size of a snapshot chunk before encoding, which makes it up to four times as large. If one chunk times out, the
 /// whole transfer restarts.
-const SNAPSHOT_PART_BYTES: u64 = 128 << 10;
+const SNAPSHOT_CHUNK_BYTES: u64 = 128 << 10;
 /// The largest transaction; the callers split theirs well below it.
 const TRANSACTION_BYTES_MAX: usize = 8 << 20;
 /// How many timed-out proposals are remembered. Each writer has at most one.
-const LATE_MAX: usize = 16;
+const TIMED_OUT_PROPOSALS_MAX: usize = 16;
 
 /// Minimum interval between reads of openraft's metrics, which change several times per entry.
-const REPORTS_APART: Duration = Duration::from_millis(5);
+const METRICS_MIN_INTERVAL: Duration = Duration::from_millis(5);
 
 /// What a member needs to run.
 #[derive(Debug, Clone)]
@@ -67,7 +67,7 @@ pub(crate) struct RaftSettings {
     /// Time limits.
     pub timing: Timing,
     /// The clock and random number generator.
-    pub surroundings: Surroundings,
+    pub surroundings: AgentEnv,
     /// Entries between two snapshots, until the swarm's own setting is known.
     pub snapshot_interval: u64,
 }
@@ -109,12 +109,12 @@ pub(crate) struct RaftNode {
     pristine: bool,
     log: Log,
     snapshots: Arc<SnapshotFile>,
-    room: Room,
+    room: DiskSpace,
     /// Bytes of the transactions that are on their way to the log.
     submitted: Arc<AtomicUsize>,
     /// The newest first.
     late: Mutex<Vec<Proposal>>,
-    pub(super) heard: Heard,
+    pub(super) heard: PeerLiveness,
     views: watch::Receiver<Arc<View>>,
     leadership: watch::Receiver<Leadership>,
     pub(super) elections: Elections,
@@ -135,29 +135,29 @@ impl RaftNode {
     pub(crate) async fn start(settings: RaftSettings) -> Result<Arc<Self>, RaftError> {
         let dir = settings.dir.clone();
         let files = settings.files.clone();
-        files.make_directory(&dir).map_err(context("create", &dir))?;
+        files.make_directory(&dir).map_err(file_error("create", &dir))?;
         let log = dir.join("log");
-        let has_log = files.list(&dir).map_err(context("list", &dir))?.contains(&log);
-        let id = member_id(files.as_ref(), &dir.join("id"), has_log, &settings.surroundings)?;
+        let has_log = files.list(&dir).map_err(file_error("list", &dir))?.contains(&log);
+        let id = load_or_create_member_id(files.as_ref(), &dir.join("id"), has_log, &settings.surroundings)?;
         let clock = settings.surroundings.clock.clone();
-        let room = Room::new(files.clone(), clock.clone());
-        let agreed = Agreed::default();
+        let room = DiskSpace::new(files.clone(), clock.clone());
+        let agreed = AgreedLevel::default();
         let log = Log::open(&log, settings.key.clone(), room.clone(), agreed.clone())?;
         let pristine = log.is_pristine();
         let path = dir.join("snapshot");
         let snapshot = SnapshotFile::open(files, &path, settings.key.clone())?;
-        let log = log.behind(&snapshot).of(id);
-        let mut machine = Machine::new(snapshot, &path, room.clone(), agreed)?.of(id);
-        resign(id, log.clone(), &mut machine).await?;
+        let log = log.with_snapshot(&snapshot).with_member_id(id);
+        let mut machine = StateMachine::new(snapshot, &path, room.clone(), agreed)?.with_member_id(id);
+        force_reelection(id, log.clone(), &mut machine).await?;
         let (views, kept) = (machine.watch(), machine.snapshots());
-        let heard = Heard::new(clock.clone(), settings.timing);
-        let network = Network::new(settings.peers.clone(), heard.clone(), log.tip());
-        let config = Arc::new(config(&settings)?);
+        let heard = PeerLiveness::new(clock.clone(), settings.timing);
+        let network = Network::new(settings.peers.clone(), heard.clone(), log.watch_progress());
+        let config = Arc::new(openraft_config(&settings)?);
         let raft = Raft::new(id, config, network.clone(), log.clone(), machine).await;
         let raft = raft.map_err(|error| RaftError::Core(error.to_string()))?;
         let (sender, leadership) = watch::channel(Leadership::default());
         #[expect(clippy::disallowed_methods, reason = "kept among the helpers, which a shutdown aborts")]
-        let observer = tokio::spawn(observe(raft.metrics(), sender, settings.timing, clock.clone()));
+        let observer = tokio::spawn(track_leadership(raft.metrics(), sender, settings.timing, clock.clone()));
         #[expect(clippy::disallowed_methods, reason = "kept among the helpers, which a shutdown aborts")]
         let snapshots = tokio::spawn(take_snapshots(
             raft.clone(),
@@ -170,7 +170,7 @@ impl RaftNode {
         let elections = Elections {
             raft: raft.clone(),
             log: log.clone(),
-            contact: Contact::new(clock),
+            contact: LeaderContact::new(clock),
             network,
             leadership: leadership.clone(),
             handing_over: handing_over.subscribe(),
@@ -213,9 +213,9 @@ impl RaftNode {
     ///
     /// # Errors
     /// If one cannot be written: the older keys are still needed then.
-    pub(crate) fn reseal(&self) -> Result<(), RaftError> {
-        self.log.reseal()?;
-        self.snapshots.reseal()
+    pub(crate) fn reencrypt(&self) -> Result<(), RaftError> {
+        self.log.reencrypt()?;
+        self.snapshots.reencrypt()
     }
 
     /// Makes a swarm of this member alone. Does nothing if it is part of one.
@@ -252,17 +252,17 @@ impl RaftNode {
 
     /// Whether this leader has lately heard of a member. Itself always.
     pub(crate) fn is_reachable(&self, member: RaftId) -> bool {
-        self.has_answered(member, self.settings.timing.quorum_lost())
+        self.has_answered(member, self.settings.timing.quorum_loss_timeout())
     }
 
     /// Whether a member has answered this one within `limit`. Itself always has.
     pub(crate) fn has_answered(&self, member: RaftId, limit: Duration) -> bool {
-        member == self.id || self.heard.within(member, limit)
+        member == self.id || self.heard.responded_within(member, limit)
     }
 
     /// Whether this member believes that it is the leader: a majority has responded recently and no handover is in
     /// progress. If another has been elected since, nothing submitted here will commit.
-    pub(crate) fn leads(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.leadership.borrow().leading && !*self.handing_over.borrow()
     }
 
@@ -270,7 +270,7 @@ impl RaftNode {
     /// never expires.
     pub(crate) fn live_leader(&self) -> Option<Member> {
         let now = self.leadership.borrow();
-        let is_live = now.leading || self.elections.contact.silence() <= self.settings.timing.lease();
+        let is_live = now.leading || self.elections.contact.time_since_contact() <= self.settings.timing.lease();
         now.leader.clone().filter(|_| is_live)
     }
 
@@ -279,7 +279,7 @@ impl RaftNode {
     /// # Errors
     /// If another member leads, or no majority answers.
     pub(crate) async fn read_barrier(&self) -> Result<(), ProposeError> {
-        self.handed_over().await?;
+        self.wait_for_handover().await?;
         let asking = async {
             loop {
                 let refused = match self.raft.ensure_linearizable().await {
@@ -297,30 +297,33 @@ impl RaftNode {
                 self.settings.surroundings.clock.sleep(self.settings.timing.scale(50)).await;
             }
         };
-        self.limit(self.settings.timing.proposal(), asking).await.unwrap_or(Err(ProposeError::NoQuorum))
+        self.with_timeout(self.settings.timing.proposal_timeout(), asking).await.unwrap_or(Err(ProposeError::NoQuorum))
     }
 
     /// Waits while the leadership is being given to another member: then that one leads, or this one does again.
-    async fn handed_over(&self) -> Result<(), ProposeError> {
+    async fn wait_for_handover(&self) -> Result<(), ProposeError> {
         let mut handing_over = self.handing_over.subscribe();
-        let over = self.limit(self.settings.timing.leader_wait(), handing_over.wait_for(|now| !now)).await.is_ok();
+        let over = self
+            .with_timeout(self.settings.timing.leader_wait_timeout(), handing_over.wait_for(|now| !now))
+            .await
+            .is_ok();
         if over { Ok(()) } else { Err(ProposeError::NoQuorum) }
     }
 
     /// Waits until every voter has responded or timed out. A new leader has not heard from any yet.
-    pub(crate) async fn meet_voters(&self) {
+    pub(crate) async fn wait_for_voters(&self) {
         let met = async {
             while self.members().iter().any(|member| member.voter && !self.is_reachable(member.raft_id)) {
                 self.settings.surroundings.clock.sleep(self.settings.timing.scale(50)).await;
             }
         };
         // A voter that is silent this long counts as unreachable.
-        let _ = self.limit(self.settings.timing.follower() * 2, met).await;
+        let _ = self.with_timeout(self.settings.timing.follower_timeout() * 2, met).await;
     }
 
     /// What `work` gives within `limit`.
-    pub(super) async fn limit<W: Future>(&self, limit: Duration, work: W) -> Result<W::Output, Elapsed> {
-        self.settings.surroundings.clock.limit(limit, work).await
+    pub(super) async fn with_timeout<W: Future>(&self, limit: Duration, work: W) -> Result<W::Output, Elapsed> {
+        self.settings.surroundings.clock.timeout(limit, work).await
     }
 
     /// Stops taking part. The files stay.
@@ -340,15 +343,15 @@ impl RaftNode {
     }
 
     /// What keeps this manager from writing, in words.
-    pub(crate) fn trouble(&self) -> Option<String> {
-        self.room.trouble().or_else(|| self.room.holdup(self.settings.timing.proposal()))
+    pub(crate) fn storage_error(&self) -> Option<String> {
+        self.room.disk_full_error().or_else(|| self.room.stalled_write_error(self.settings.timing.proposal_timeout()))
     }
 
     /// The error message for users while Raft has stopped here or is blocked on its disk, and so cannot learn of a new
     /// leader.
-    pub(crate) fn hindrance(&self) -> Option<String> {
+    pub(crate) fn unavailable_reason(&self) -> Option<String> {
         let failed = self.leadership.borrow().failed.clone();
-        let reason = failed.or_else(|| self.room.holdup(self.settings.timing.proposal()))?;
+        let reason = failed.or_else(|| self.room.stalled_write_error(self.settings.timing.proposal_timeout()))?;
         Some(format!(
             "The manager at {} does not work: {reason}. Fix that, or use another manager. A change that was under \
              way may still be made.",
@@ -357,30 +360,31 @@ impl RaftNode {
     }
 
     /// Looks whether a disk that was full has room again.
-    pub(crate) async fn look_for_room(&self) {
-        if self.room.trouble().is_some() {
+    pub(crate) async fn recheck_disk_space(&self) {
+        if self.room.disk_full_error().is_some() {
             // What it finds is noted.
-            let _ = self.make_room(0).await;
+            let _ = self.reserve_log_space(0).await;
         }
     }
 
     /// Waits for the proposal's result, with a timeout. A timed-out proposal with a request ID is kept for the retry.
-    async fn outcome(&self, mut proposal: Proposal) -> Result<u64, ProposeError> {
-        let Ok(outcome) = self.limit(self.settings.timing.proposal(), &mut proposal.written).await else {
+    async fn await_proposal(&self, mut proposal: Proposal) -> Result<u64, ProposeError> {
+        let Ok(outcome) = self.with_timeout(self.settings.timing.proposal_timeout(), &mut proposal.written).await
+        else {
             if !proposal.transaction.request_id.is_empty() {
                 let mut late = self.late.lock().unwrap_or_else(PoisonError::into_inner);
                 late.insert(0, proposal);
-                late.truncate(LATE_MAX);
+                late.truncate(TIMED_OUT_PROPOSALS_MAX);
             }
             return Err(ProposeError::NoQuorum);
         };
-        let Surroundings { clock, measures, .. } = &self.settings.surroundings;
-        outcome.inspect(|_| measures.committed(clock.instant().saturating_duration_since(proposal.begun)))
+        let AgentEnv { clock, measures, .. } = &self.settings.surroundings;
+        outcome.inspect(|_| measures.observe_commit(clock.instant().saturating_duration_since(proposal.begun)))
     }
 
     /// Takes the same transaction if it timed out in this term. A duplicate behind it would take even longer and delay
     /// all others.
-    fn take_late(&self, term: u64, transaction: &StoreTransaction) -> Option<Proposal> {
+    fn take_timed_out_proposal(&self, term: u64, transaction: &StoreTransaction) -> Option<Proposal> {
         let mut late = self.late.lock().unwrap_or_else(PoisonError::into_inner);
         late.retain(|earlier| earlier.term == term);
         let place = late.iter_mut().position(|earlier| {
@@ -390,13 +394,13 @@ impl RaftNode {
         Some(late.remove(place))
     }
 
-    async fn make_room(&self, bytes: usize) -> Result<(), ProposeError> {
-        if self.log.has_room(bytes) {
+    async fn reserve_log_space(&self, bytes: usize) -> Result<(), ProposeError> {
+        if self.log.has_space_for(bytes) {
             return Ok(());
         }
-        match self.log.make_room(bytes).await {
-            Err(error) if disk_full::is_full(&error) => {
-                Err(ProposeError::Full(disk_full::words(&self.settings.dir.join("log"))))
+        match self.log.reserve_space(bytes).await {
+            Err(error) if disk_full::is_disk_full(&error) => {
+                Err(ProposeError::Full(disk_full::disk_full_message(&self.settings.dir.join("log"))))
             }
             Err(error) => Err(ProposeError::Stopped(error.to_string())),
             Ok(()) => Ok(()),
@@ -415,7 +419,7 @@ impl Store for RaftNode {
     }
 
     fn level(&self) -> u32 {
-        level_of(&self.view())
+        schema_level(&self.view())
     }
 
     async fn propose(&self, actions: Vec<StoreAction>) -> Result<u64, ProposeError> {
@@ -423,9 +427,9 @@ impl Store for RaftNode {
     }
 
     async fn submit(&self, transaction: StoreTransaction) -> Result<u64, ProposeError> {
-        self.handed_over().await?;
+        self.wait_for_handover().await?;
         let is_empty = transaction.actions.is_empty();
-        let mut transaction = understood(&self.view(), transaction)?;
+        let mut transaction = downgrade_for_managers(&self.view(), transaction)?;
         if transaction.actions.is_empty() && !is_empty {
             // The caller will retry, so slow it down.
             self.settings.surroundings.clock.sleep(self.settings.timing.scale(500)).await;
@@ -433,21 +437,24 @@ impl Store for RaftNode {
         }
         let term = self.leadership.borrow().term;
         transaction.time_ns = self.settings.surroundings.clock.now_ns();
-        if let Some(earlier) = self.take_late(term, &transaction) {
-            return self.outcome(earlier).await;
+        if let Some(earlier) = self.take_timed_out_proposal(term, &transaction) {
+            return self.await_proposal(earlier).await;
         }
         let encoded = transaction.encode_to_vec();
         if encoded.len() > TRANSACTION_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes: encoded.len() });
         }
         // There is room for all that are on their way, and always for what a leader begins with.
-        let submitted = Submitted::new(&self.submitted, encoded.len());
+        let submitted = InFlightBytes::new(&self.submitted, encoded.len());
         if !is_empty {
             // Where the disk hangs, raft is to wait for it, too: then another is elected.
-            self.limit(self.settings.timing.proposal(), self.make_room(submitted.together)).await.unwrap_or(Ok(()))?;
+            self.with_timeout(self.settings.timing.proposal_timeout(), self.reserve_log_space(submitted.together))
+                .await
+                .unwrap_or(Ok(()))?;
         }
         let written = Box::pin(commit(self.raft.clone(), Transaction(encoded.into())));
-        self.outcome(Proposal { term, transaction, begun: self.settings.surroundings.clock.instant(), written }).await
+        self.await_proposal(Proposal { term, transaction, begun: self.settings.surroundings.clock.instant(), written })
+            .await
     }
 }
 
@@ -473,20 +480,20 @@ struct Proposal {
 }
 
 /// A transaction that is on its way to the log.
-struct Submitted {
+struct InFlightBytes {
     all: Arc<AtomicUsize>,
     bytes: usize,
     /// With those that were on their way before it.
     together: usize,
 }
 
-impl Submitted {
+impl InFlightBytes {
     fn new(all: &Arc<AtomicUsize>, bytes: usize) -> Self {
         Self { all: all.clone(), bytes, together: all.fetch_add(bytes, Ordering::SeqCst) + bytes }
     }
 }
 
-impl Drop for Submitted {
+impl Drop for InFlightBytes {
     fn drop(&mut self) {
         self.all.fetch_sub(self.bytes, Ordering::SeqCst);
     }
@@ -495,29 +502,29 @@ impl Drop for Submitted {
 /// openraft lets a restarted leader continue in its term. If its files lack entries that it has sent, it reuses their
 /// indexes, and followers mistake the new entries for those they have. So it must be re-elected, unless it is the only
 /// member.
-async fn resign(id: RaftId, mut log: Log, machine: &mut Machine) -> Result<(), RaftError> {
+async fn force_reelection(id: RaftId, mut log: Log, machine: &mut StateMachine) -> Result<(), RaftError> {
     let known = StorageHelper::<TypeConfig, _, _>::new(&mut log, machine).get_membership().await;
     let known = known.map_err(|error| RaftError::Core(error.to_string()))?;
     if known.effective().nodes().any(|(member, _)| *member != id) {
-        log.forget_victory(id);
+        log.clear_own_leadership(id);
     }
     Ok(())
 }
 
-fn config(settings: &RaftSettings) -> Result<Config, RaftError> {
+fn openraft_config(settings: &RaftSettings) -> Result<Config, RaftError> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let timing = settings.timing;
     let config = Config {
         cluster_name: "skep".into(),
         // What openraft calls by these names are its limits for answers. Heartbeats and elections are ours.
-        heartbeat_interval: ms(timing.follower()),
+        heartbeat_interval: ms(timing.follower_timeout()),
         election_timeout_min: ms(timing.lease()) - 1,
         election_timeout_max: ms(timing.lease()),
         enable_elect: false,
-        install_snapshot_timeout: ms(timing.request()),
+        install_snapshot_timeout: ms(timing.request_timeout()),
         snapshot_policy: SnapshotPolicy::Never,
         replication_lag_threshold: settings.snapshot_interval.saturating_add(ENTRIES_KEPT),
-        snapshot_max_chunk_size: SNAPSHOT_PART_BYTES,
+        snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
         max_in_snapshot_log_to_keep: ENTRIES_KEPT.min(settings.snapshot_interval / 2),
         ..Config::default()
     };
@@ -526,11 +533,11 @@ fn config(settings: &RaftSettings) -> Result<Config, RaftError> {
 
 /// Reads the Raft ID from `path`, or creates it if there is no log yet. With an existing log and a new ID, a member
 /// would wait for a leader forever.
-fn member_id(
+fn load_or_create_member_id(
     files: &dyn FileSystem,
     path: &Path,
     has_log: bool,
-    surroundings: &Surroundings,
+    surroundings: &AgentEnv,
 ) -> Result<RaftId, RaftError> {
     match files.read(path) {
         Ok(text) => {
@@ -542,7 +549,7 @@ fn member_id(
             files.replace(path, id.to_string().as_bytes())?;
             Ok(id)
         }
-        Err(error) => Err(context("read", path)(error)),
+        Err(error) => Err(file_error("read", path)(error)),
     }
 }
 
@@ -561,7 +568,7 @@ fn members(metrics: &RaftMetrics<RaftId, Node>) -> Vec<Member> {
 }
 
 /// Keeps [`Leadership`] up to date: openraft itself never lets go of the leadership when it is cut off.
-async fn observe(
+async fn track_leadership(
     mut metrics: watch::Receiver<RaftMetrics<RaftId, Node>>,
     sender: watch::Sender<Leadership>,
     timing: Timing,
@@ -580,7 +587,7 @@ async fn observe(
             *current = next;
             changed
         });
-        clock.sleep(REPORTS_APART).await;
+        clock.sleep(METRICS_MIN_INTERVAL).await;
         // Cancel safe: both arms only wait.
         tokio::select! {
             changed = metrics.changed() => match changed {
@@ -611,7 +618,7 @@ async fn take_snapshots(
             (index(now.last_applied), index(now.snapshot))
         };
         let behind = applied.saturating_sub(snapshot);
-        let is_large = log.bytes() > LOG_BYTES_MAX && log.bytes_behind(snapshot) > LOG_BYTES_MAX / 2;
+        let is_large = log.bytes() > LOG_BYTES_MAX && log.bytes_after(snapshot) > LOG_BYTES_MAX / 2;
         let is_due = behind >= snapshot_interval(&views.borrow(), unset) || is_large;
         // Once: each time that raft is asked it has something to report, and a full disk may keep it from an end for long.
         if is_due && asked != Some(snapshot) {
@@ -620,13 +627,15 @@ async fn take_snapshots(
                 tracing::warn!(%error, "cannot trigger a raft snapshot");
             }
         }
-        if let Some(upto) = log.cut(LOG_BYTES_KEPT).map(|upto| upto.min(snapshot)).filter(|upto| *upto > cut) {
+        if let Some(upto) =
+            log.purge_index_for_size(LOG_BYTES_KEPT).map(|upto| upto.min(snapshot)).filter(|upto| *upto > cut)
+        {
             cut = upto;
             if let Err(error) = raft.trigger().purge_log(upto).await {
                 tracing::warn!(%error, "cannot purge the raft log entries that the snapshot covers");
             }
         }
-        clock.sleep(REPORTS_APART).await;
+        clock.sleep(METRICS_MIN_INTERVAL).await;
     }
 }
 
@@ -647,10 +656,10 @@ fn leadership(
         *leader_since = None;
     }
     let alone = metrics.membership_config.membership().voter_ids().count() == 1;
-    let lost = u64::try_from(timing.quorum_lost().as_millis()).unwrap_or(u64::MAX);
+    let lost = u64::try_from(timing.quorum_loss_timeout().as_millis()).unwrap_or(u64::MAX);
     let answered = match metrics.millis_since_quorum_ack {
         Some(ms) => ms < lost,
-        None => now.saturating_duration_since(since) < timing.quorum_lost(),
+        None => now.saturating_duration_since(since) < timing.quorum_loss_timeout(),
     };
     let leading = leads && (alone || answered);
     let leader = metrics.current_leader.filter(|id| *id != metrics.id || leading);

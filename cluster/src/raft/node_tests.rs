@@ -17,7 +17,7 @@ use crate::api::ca_server::CaServer;
 use crate::api::raft_membership_server::RaftMembershipServer;
 use crate::api::raft_server::{Raft as Rpc, RaftServer};
 use crate::ca::{CaService, NODE_VALIDITY, NodeKey, RootKey, new_root, sign_node};
-use crate::env::{Seeded, Surroundings};
+use crate::env::{AgentEnv, SeededRng};
 use crate::model::{Cluster, ClusterSpec, NodeRole, Task};
 use crate::raft::membership::MembershipError;
 use crate::raft::types::TypeConfig;
@@ -60,7 +60,7 @@ impl Choosy {
 impl Rpc for Choosy {
     async fn append_entries(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         self.hear()?;
-        let message: AppendEntriesRequest<TypeConfig> = codec::read(&request.get_ref().payload).unwrap();
+        let message: AppendEntriesRequest<TypeConfig> = codec::decode(&request.get_ref().payload).unwrap();
         if self.takes_nothing.load(Ordering::Relaxed) && !message.entries.is_empty() {
             return Err(Status::unavailable("not now"));
         }
@@ -68,7 +68,7 @@ impl Rpc for Choosy {
         drop(self.filled.subscribe().wait_for(|filled| *filled != from).await);
         if self.is_far.load(Ordering::Relaxed) && !message.entries.is_empty() {
             self.filled.send_replace(from);
-            tokio::time::sleep(Timing::default().quorum_lost() + Timing::default().follower()).await;
+            tokio::time::sleep(Timing::default().quorum_loss_timeout() + Timing::default().follower_timeout()).await;
             self.filled.send_replace(None);
         }
         self.inner.append_entries(request).await
@@ -95,8 +95,7 @@ async fn member(directory: &TempDir, root: &RootKey, name: &str, listener: TcpLi
     let chain = sign_node(root, &key.request_pem, &caller, NODE_VALIDITY, SystemTime::now()).unwrap();
     let root_pem = root.cert_pem.as_bytes();
     let credentials =
-        Credentials::from_pem(root_pem, chain.as_bytes(), key.key_pem.as_bytes(), &Surroundings::system().clock)
-            .unwrap();
+        Credentials::from_pem(root_pem, chain.as_bytes(), key.key_pem.as_bytes(), &AgentEnv::system().clock).unwrap();
     let tls = Arc::new(Tls::new(credentials));
     let node = RaftNode::start(RaftSettings {
         dir: directory.path().join(name),
@@ -104,9 +103,9 @@ async fn member(directory: &TempDir, root: &RootKey, name: &str, listener: TcpLi
         key: Arc::new(DiskKey::new(&[9; 32]).unwrap()),
         node_id: name.into(),
         addr: listener.local_addr().unwrap().to_string(),
-        peers: Arc::new(Peers::new(tls.clone(), Timing::default(), Surroundings::system().clock)),
+        peers: Arc::new(Peers::new(tls.clone(), Timing::default(), AgentEnv::system().clock)),
         timing: Timing::default(),
-        surroundings: Surroundings::system(),
+        surroundings: AgentEnv::system(),
         snapshot_interval: 20,
     })
     .await
@@ -122,7 +121,7 @@ async fn member(directory: &TempDir, root: &RootKey, name: &str, listener: TcpLi
         filled: watch::Sender::default(),
     };
     let routes = Routes::new(RaftServer::new(service))
-        .add_service(CaServer::new(CaService::new(node.clone(), Surroundings::system(), root_pem.to_vec())))
+        .add_service(CaServer::new(CaService::new(node.clone(), AgentEnv::system(), root_pem.to_vec())))
         .add_service(RaftMembershipServer::new(MembershipService::new(node.clone())))
         .prepare();
     let stop = CancellationToken::new();
@@ -130,7 +129,7 @@ async fn member(directory: &TempDir, root: &RootKey, name: &str, listener: TcpLi
         listener,
         tls,
         Timing::default(),
-        Surroundings::system().clock,
+        AgentEnv::system().clock,
         routes,
         stop.clone(),
     ));
@@ -171,9 +170,9 @@ async fn lonely(files: Arc<dyn FileSystem>) -> Arc<RaftNode> {
         key: Arc::new(DiskKey::new(&[9; 32]).unwrap()),
         node_id: "a".into(),
         addr: "10.0.0.1:2377".into(),
-        peers: Arc::new(Peers::over(|addr| Err(crate::transport::WireError::Address(addr.into())))),
+        peers: Arc::new(Peers::with_connector(|addr| Err(crate::transport::WireError::Address(addr.into())))),
         timing: Timing::default(),
-        surroundings: Surroundings::system(),
+        surroundings: AgentEnv::system(),
         snapshot_interval: 20,
     });
     let node = node.await.unwrap();
@@ -184,8 +183,8 @@ async fn lonely(files: Arc<dyn FileSystem>) -> Arc<RaftNode> {
 
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_that_takes_its_time_is_asked_for_once() {
-    let clock = Surroundings::system().clock;
-    let disk = Disk::new(Arc::new(Seeded::new(1)), clock);
+    let clock = AgentEnv::system().clock;
+    let disk = Disk::new(Arc::new(SeededRng::new(1)), clock);
     let node = lonely(Arc::new(disk.mounted(CancellationToken::new(), TaskTracker::new()))).await;
     let mut metrics = node.raft.metrics();
     let is_due = |now: &RaftMetrics<RaftId, Node>| now.last_applied.is_some_and(|last| last.index >= 20);
@@ -233,7 +232,7 @@ async fn a_late_member_catches_up_by_snapshot_and_takes_over() {
     assert!(snapshot.is_some(), "the first entries are gone: only a snapshot can have brought them");
     assert!(first.node.members().iter().all(|member| member.voter));
 
-    first.node.hand_over().await.unwrap();
+    first.node.transfer_leadership().await.unwrap();
     second.leads().await;
     second.node.read_barrier().await.unwrap();
     second.write(100..110).await;
@@ -252,9 +251,9 @@ async fn a_late_member_catches_up_by_snapshot_and_takes_over() {
 
 #[test]
 fn a_part_of_a_snapshot_gets_over_a_megabit_link_in_time() {
-    let part = vec![u8::MAX; usize::try_from(SNAPSHOT_PART_BYTES).unwrap()];
-    let bits = 8 * codec::Form::Json.write(&part).unwrap().len() as u64;
-    assert!(Duration::from_micros(bits) < Timing::default().request() / 2);
+    let part = vec![u8::MAX; usize::try_from(SNAPSHOT_CHUNK_BYTES).unwrap()];
+    let bits = 8 * codec::Codec::Json.encode(&part).unwrap().len() as u64;
+    assert!(Duration::from_micros(bits) < Timing::default().request_timeout() / 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -339,8 +338,12 @@ async fn the_leadership_is_handed_to_who_has_the_log_once_he_has_it() {
     leader.write(0..1).await;
     far.is_far.store(true, Ordering::Relaxed);
     let large = Task { id: "far".repeat(10_000).into(), ..Task::default() };
-    leader.node.limit(Timing::default().follower(), leader.node.propose(vec![create(large)])).await.unwrap_err();
-    leader.node.hand_over().await.unwrap();
+    leader
+        .node
+        .with_timeout(Timing::default().follower_timeout(), leader.node.propose(vec![create(large)]))
+        .await
+        .unwrap_err();
+    leader.node.transfer_leadership().await.unwrap();
     far.leads().await;
     far.has_tasks(2).await;
     for member in members {
@@ -381,7 +384,7 @@ async fn a_member_that_was_cut_off_deposes_nobody() {
     let before = term(&first);
     third.is_cut_off.store(true, Ordering::Relaxed);
     // Long enough for it to take the leader for dead.
-    tokio::time::sleep(Timing::default().leader_silence() * 2).await;
+    tokio::time::sleep(Timing::default().leader_silence_timeout() * 2).await;
     third.is_cut_off.store(false, Ordering::Relaxed);
     first.write(0..10).await;
     third.has_tasks(10).await;
@@ -406,7 +409,7 @@ async fn a_busy_machine_elects_nobody() {
                 }
             });
         }
-        std::thread::sleep(Timing::default().leader_silence() * 2);
+        std::thread::sleep(Timing::default().leader_silence_timeout() * 2);
         busy.store(false, Ordering::Relaxed);
     });
     assert_eq!(terms(), before);
@@ -495,7 +498,7 @@ async fn what_all_members_know_is_written_and_who_does_not_know_it_is_refused() 
     assert_eq!(first.node.level(), 0);
     let old = Node { node_id: "d".into(), addr: first.node.settings.addr.clone() };
     let stop = CancellationToken::new();
-    tokio::time::timeout(LIMIT, first.node.keep_level(&stop)).await.unwrap();
+    tokio::time::timeout(LIMIT, first.node.run_level_upgrade(&stop)).await.unwrap();
     assert_eq!(first.node.level(), LEVEL);
     let refused = first.node.admit_member(5, old, LEVEL - 1).await.unwrap_err();
     assert!(matches!(refused, MembershipError::Outdated), "{refused}");
@@ -536,18 +539,16 @@ async fn a_new_member_has_no_vote_before_it_has_caught_up() {
     let chain = sign_node(&root, &key.request_pem, &caller, NODE_VALIDITY, SystemTime::now()).unwrap();
     let root_pem = root.cert_pem.as_bytes();
     let tls = Arc::new(Tls::new(
-        Credentials::from_pem(root_pem, chain.as_bytes(), key.key_pem.as_bytes(), &Surroundings::system().clock)
-            .unwrap(),
+        Credentials::from_pem(root_pem, chain.as_bytes(), key.key_pem.as_bytes(), &AgentEnv::system().clock).unwrap(),
     ));
     let routes =
-        Routes::new(CaServer::new(CaService::new(first.node.clone(), Surroundings::system(), root_pem.to_vec())))
-            .prepare();
+        Routes::new(CaServer::new(CaService::new(first.node.clone(), AgentEnv::system(), root_pem.to_vec()))).prepare();
     let stop = CancellationToken::new();
     tokio::spawn(crate::transport::serve(
         listener,
         tls,
         Timing::default(),
-        Surroundings::system().clock,
+        AgentEnv::system().clock,
         routes,
         stop.clone(),
     ));
@@ -588,7 +589,7 @@ async fn a_member_that_does_not_vote_yet_is_not_shown_as_a_manager() {
         first.node.raft.change_membership(learner, false).await.unwrap();
     }
     assert_eq!(first.node.members().len(), 3);
-    let (given, stop) = (Surroundings::system(), CancellationToken::new());
+    let (given, stop) = (AgentEnv::system(), CancellationToken::new());
     let logs = crate::logs::LogBroker::new(first.node.clone(), given.clone(), stop.clone());
     let (store, raft) = (first.node.clone(), Some(first.node.clone()));
     let control = crate::control::ControlService::new(store, raft, logs, Timing::default(), given, stop);
@@ -694,8 +695,9 @@ async fn a_copy_does_not_take_the_place_of_a_member_that_runs() {
 #[test]
 fn a_log_whose_id_is_gone_gets_no_new_one() {
     let dir = TempDir::new().unwrap();
-    let id =
-        |has_log| member_id(&SystemFiles::default(), &dir.path().join("id"), has_log, &Surroundings::system()).ok();
+    let id = |has_log| {
+        load_or_create_member_id(&SystemFiles::default(), &dir.path().join("id"), has_log, &AgentEnv::system()).ok()
+    };
     assert_eq!(id(true), None);
     let first = id(false).unwrap();
     assert_eq!(id(true), Some(first));

@@ -3,50 +3,55 @@
 
 use std::time::Duration;
 
-use super::election::Sign;
+use super::election::PreVoteSignal;
 use super::node::{Member, RaftNode};
 use super::types::RaftId;
 
-const REMEDY: &str = "Open that TCP port to all nodes, in the firewalls of the machines and between them.";
+const FIREWALL_ADVICE: &str = "Open that TCP port to all nodes, in the firewalls of the machines and between them.";
 
 impl RaftNode {
     /// Whether a member has sent a pre-vote request here within `limit`.
-    pub(crate) fn has_called(&self, member: RaftId, limit: Duration) -> bool {
-        self.elections.contact.has_sign(Sign::Asks, member, limit)
+    pub(crate) fn has_sent_pre_vote(&self, member: RaftId, limit: Duration) -> bool {
+        self.elections.contact.has_recent_signal(PreVoteSignal::Asks, member, limit)
     }
 
     /// Whether a member calls this one, and does not answer it.
-    pub(crate) fn only_calls(&self, member: RaftId) -> bool {
-        self.has_called(member, self.settings.timing.leader_silence()) && !self.is_reachable(member)
+    pub(crate) fn is_inbound_only(&self, member: RaftId) -> bool {
+        self.has_sent_pre_vote(member, self.settings.timing.leader_silence_timeout()) && !self.is_reachable(member)
     }
 
     /// Why the leader at `tried` was not reached at the first attempt, if one was heard of a moment ago.
-    pub(crate) fn closed_or_gone(&self, tried: &str) -> Option<String> {
+    pub(crate) fn leader_unreachable_message(&self, tried: &str) -> Option<String> {
         let own = &self.settings.addr;
-        (self.elections.contact.silence() <= self.settings.timing.leader_silence())
-            .then(|| format!("The manager at {own} cannot connect to the leader at {tried}. If this goes on: {REMEDY}"))
+        (self.elections.contact.time_since_contact() <= self.settings.timing.leader_silence_timeout()).then(|| {
+            format!("The manager at {own} cannot connect to the leader at {tried}. If this goes on: {FIREWALL_ADVICE}")
+        })
     }
 
     /// Explains a missing leader if the cause is a blocked port rather than lost managers. `tried` is the address to
     /// which forwarding failed.
-    pub(crate) fn closed_port(&self, tried: Option<&str>) -> Option<String> {
+    pub(crate) fn blocked_port_message(&self, tried: Option<&str>) -> Option<String> {
         let (contact, timing, own) = (&self.elections.contact, self.settings.timing, &self.settings.addr);
-        if contact.silence() <= timing.leader_silence() {
+        if contact.time_since_contact() <= timing.leader_silence_timeout() {
             let addr = self.leadership().borrow().leader.clone()?.addr;
-            let is_heard = tried == Some(addr.as_str()) && contact.silence() <= timing.lease();
+            let is_heard = tried == Some(addr.as_str()) && contact.time_since_contact() <= timing.lease();
             return is_heard.then(|| {
-                format!("The swarm has a leader, but the manager at {own} cannot connect to it at {addr}. {REMEDY}")
+                format!(
+                    "The swarm has a leader, but the manager at {own} cannot connect to it at {addr}. {FIREWALL_ADVICE}"
+                )
             });
         }
         let members = self.members();
-        let leads = |member: &&Member| contact.has_sign(Sign::Leads, member.raft_id, timing.lease());
+        let leads = |member: &&Member| contact.has_recent_signal(PreVoteSignal::Leads, member.raft_id, timing.lease());
         if let Some(Member { addr, .. }) = members.iter().find(leads) {
             return Some(format!(
-                "The swarm has a leader ({addr}), but it cannot connect to the manager at {own}. {REMEDY} Until then, use \
+                "The swarm has a leader ({addr}), but it cannot connect to the manager at {own}. {FIREWALL_ADVICE} Until then, use \
                  another manager."
             ));
         }
-        let addr = &members.iter().find(|member| self.only_calls(member.raft_id))?.addr;
-        Some(format!("The swarm does not have a leader. A manager is online, but does not answer at {addr}. {REMEDY}"))
+        let addr = &members.iter().find(|member| self.is_inbound_only(member.raft_id))?.addr;
+        Some(format!(
+            "The swarm does not have a leader. A manager is online, but does not answer at {addr}. {FIREWALL_ADVICE}"
+        ))
     }
 }

@@ -17,87 +17,88 @@ use super::node::{Member, RaftNode};
 use super::types::RaftId;
 use crate::api::ReachRequest;
 use crate::api::raft_membership_client::RaftMembershipClient;
-use crate::transport::{Lane, is_answered};
+use crate::transport::{ConnectionKind, manager_responds};
 
 /// Interval between checks. This and the following constants are in milliseconds, before scaling.
-const PAUSE_MS: u64 = 3000;
+const CHECK_INTERVAL_MS: u64 = 3000;
 /// Between the failure of one member and the attempt of all.
-const AGAIN_MS: u64 = 500;
+const RECHECK_DELAY_MS: u64 = 500;
 /// For this long after the port was found blocked, missed node heartbeats are attributed to that.
-const EXCUSE_MS: u64 = 5000;
+const HEARTBEAT_GRACE_MS: u64 = 5000;
 /// Pause after a handover attempt, or after finding no successor.
-const REST_MS: u64 = 30_000;
+const HANDOVER_COOLDOWN_MS: u64 = 30_000;
 
 /// For each voter that responded, the members it can connect to.
-type Reached = BTreeMap<RaftId, Vec<RaftId>>;
+type ReachabilityMap = BTreeMap<RaftId, Vec<RaftId>>;
 
 /// A manager's port, as the others see it while it leads.
-pub(crate) struct Port {
+pub(crate) struct ReachabilityMonitor {
     raft: Arc<RaftNode>,
     /// Held during a look.
-    until: Mutex<Until>,
+    until: Mutex<Deadlines>,
 }
 
 #[derive(Default)]
-struct Until {
+struct Deadlines {
     excuse: Option<Instant>,
     rest: Option<Instant>,
 }
 
-impl Port {
+impl ReachabilityMonitor {
     /// One for all terms of this member.
     pub(crate) fn new(raft: Arc<RaftNode>) -> Self {
         Self { raft, until: Mutex::default() }
     }
 
     /// Checks periodically for as long as it is polled.
-    pub(crate) async fn watch(&self) {
+    pub(crate) async fn run(&self) {
         loop {
-            self.pause(PAUSE_MS).await;
-            self.look().await;
+            self.sleep_scaled(CHECK_INTERVAL_MS).await;
+            self.check().await;
         }
     }
 
     /// Transfers leadership if necessary. Returns whether silent nodes should get a fresh timeout: they could not
     /// connect to this manager, and now can connect to it or to its successor.
-    pub(crate) async fn look(&self) -> bool {
+    pub(crate) async fn check(&self) -> bool {
         let mut until = self.until.lock().await;
-        if self.raft.leads() && until.rest <= Some(self.now()) && self.examine(&mut until).await {
-            until.excuse = Some(self.after(EXCUSE_MS));
+        if self.raft.is_leader() && until.rest <= Some(self.now()) && self.hand_over_if_unreachable(&mut until).await {
+            until.excuse = Some(self.deadline_after(HEARTBEAT_GRACE_MS));
         }
-        !self.raft.leads() || until.excuse > Some(self.now())
+        !self.raft.is_leader() || until.excuse > Some(self.now())
     }
 
     /// Whether the port was closed, and has opened since or the leadership was offered to another.
-    async fn examine(&self, until: &mut Until) -> bool {
+    async fn hand_over_if_unreachable(&self, until: &mut Deadlines) -> bool {
         let (raft, own) = (&self.raft, self.raft.id);
         let voters: Vec<Member> = raft.members().into_iter().filter(|member| member.voter).collect();
-        let Some(witness) = self.witness(&voters).await else { return false };
-        self.pause(AGAIN_MS).await;
+        let Some(witness) = self.find_blocked_voter(&voters).await else { return false };
+        self.sleep_scaled(RECHECK_DELAY_MS).await;
         let ids: Vec<RaftId> = voters.iter().map(|voter| voter.raft_id).collect();
-        let asked: Vec<_> = voters.iter().map(|voter| self.ask(voter, &ids)).collect();
+        let asked: Vec<_> = voters.iter().map(|voter| self.query_reachability(voter, &ids)).collect();
         let answers = join_all(asked).await;
-        let reached: Reached = ids.iter().zip(answers).filter_map(|(id, answer)| Some((*id, answer?))).collect();
-        if !raft.leads() || !is_shut_out(own, ids.len(), &reached) {
-            return calls(&reached, witness, own);
+        let reached: ReachabilityMap =
+            ids.iter().zip(answers).filter_map(|(id, answer)| Some((*id, answer?))).collect();
+        if !raft.is_leader() || !is_unreachable_by_majority(own, ids.len(), &reached) {
+            return can_reach(&reached, witness, own);
         }
-        until.rest = Some(self.after(REST_MS));
-        let successor =
-            raft.furthest(voters.iter().filter(|voter| can_succeed(voter.raft_id, own, ids.len(), &reached)));
+        until.rest = Some(self.deadline_after(HANDOVER_COOLDOWN_MS));
+        let successor = raft
+            .most_up_to_date_member(voters.iter().filter(|voter| can_succeed(voter.raft_id, own, ids.len(), &reached)));
         tracing::warn!(
             addr = raft.settings.addr.as_str(),
             successor = successor.map_or("none", |successor| successor.addr.as_str()),
             "most managers cannot connect to this leader: open its port in the firewall"
         );
         let Some(successor) = successor else { return false };
-        if let Err(error) = raft.hand_over_to(successor).await {
+        if let Err(error) = raft.transfer_leadership_to(successor).await {
             tracing::warn!(%error, "no other manager has taken over");
         }
         true
     }
 
     /// The first voter that says whether it can call this one, if it cannot.
-    async fn witness(&self, voters: &[Member]) -> Option<RaftId> {
+    async fn find_blocked_voter(&self, voters: &[Member]) -> Option<RaftId> {
         // The other of two could not lead without calling this one.
         if voters.len() < 3 {
             return None;
@@ -106,8 +107,8 @@ impl Port {
         for voter in voters {
             // Rescheduling a dead node's tasks waits for this check, so skip voters that may be dead.
             if voter.raft_id != own
-                && self.raft.has_answered(voter.raft_id, self.raft.settings.timing.follower())
-                && let Some(reached) = self.ask(voter, &[own]).await
+                && self.raft.has_answered(voter.raft_id, self.raft.settings.timing.follower_timeout())
+                && let Some(reached) = self.query_reachability(voter, &[own]).await
             {
                 return reached.is_empty().then_some(voter.raft_id);
             }
@@ -116,15 +117,18 @@ impl Port {
     }
 
     /// Which of `ids` a voter can call, if it says.
-    async fn ask(&self, voter: &Member, ids: &[RaftId]) -> Option<Vec<RaftId>> {
+    async fn query_reachability(&self, voter: &Member, ids: &[RaftId]) -> Option<Vec<RaftId>> {
         if voter.raft_id == self.raft.id {
-            return Some(self.raft.reach(ids).await);
+            return Some(self.raft.probe_members(ids).await);
         }
         let settings = &self.raft.settings;
         let channel = settings.peers.channel(&voter.addr).ok()?;
         let mut client = RaftMembershipClient::new(channel);
         let asking = client.reach(ReachRequest { raft_ids: ids.to_vec() });
-        let answer = self.raft.limit(settings.timing.reach() + settings.timing.follower(), asking).await;
+        let answer = self
+            .raft
+            .with_timeout(settings.timing.reachability_timeout() + settings.timing.follower_timeout(), asking)
+            .await;
         Some(answer.ok()?.ok()?.into_inner().raft_ids)
     }
 
@@ -132,46 +136,49 @@ impl Port {
         self.raft.settings.surroundings.clock.instant()
     }
 
-    fn after(&self, ms: u64) -> Instant {
+    fn deadline_after(&self, ms: u64) -> Instant {
         self.now() + self.raft.settings.timing.scale(ms)
     }
 
-    async fn pause(&self, ms: u64) {
+    async fn sleep_scaled(&self, ms: u64) {
         self.raft.settings.surroundings.clock.sleep(self.raft.settings.timing.scale(ms)).await;
     }
 }
 
 impl RaftNode {
     /// Which of these members answer this one by a new connection. Itself always.
-    pub(super) async fn reach(&self, ids: &[RaftId]) -> Vec<RaftId> {
+    pub(super) async fn probe_members(&self, ids: &[RaftId]) -> Vec<RaftId> {
         let mut members = self.members();
         members.retain(|member| ids.contains(&member.raft_id));
-        let asked: Vec<_> = members.iter().map(|member| self.call_anew(member)).collect();
+        let asked: Vec<_> = members.iter().map(|member| self.probe_on_new_connection(member)).collect();
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    async fn call_anew(&self, member: &Member) -> Option<RaftId> {
+    async fn probe_on_new_connection(&self, member: &Member) -> Option<RaftId> {
         if member.raft_id == self.id {
             return Some(self.id);
         }
-        let channel = self.settings.peers.lane(&member.addr, Lane::Alone).ok()?;
-        self.limit(self.settings.timing.reach(), is_answered(channel)).await.ok()?.then_some(member.raft_id)
+        let channel = self.settings.peers.channel_for(&member.addr, ConnectionKind::Alone).ok()?;
+        self.with_timeout(self.settings.timing.reachability_timeout(), manager_responds(channel))
+            .await
+            .ok()?
+            .then_some(member.raft_id)
     }
 }
 
-fn calls(reached: &Reached, from: RaftId, to: RaftId) -> bool {
+fn can_reach(reached: &ReachabilityMap, from: RaftId, to: RaftId) -> bool {
     reached.get(&from).is_some_and(|ids| ids.contains(&to))
 }
 
 /// Whether most of so many voters say that they cannot call the leader.
-fn is_shut_out(leader: RaftId, voters: usize, reached: &Reached) -> bool {
+fn is_unreachable_by_majority(leader: RaftId, voters: usize, reached: &ReachabilityMap) -> bool {
     reached.values().filter(|ids| !ids.contains(&leader)).count() * 2 > voters
 }
 
 /// The leader, too, must have called it: one that is merely too busy to take a connection in time makes none either.
-fn can_succeed(id: RaftId, leader: RaftId, voters: usize, reached: &Reached) -> bool {
-    let in_touch = reached.keys().filter(|other| calls(reached, id, **other) && calls(reached, **other, id));
-    calls(reached, leader, id) && in_touch.count() * 2 > voters
+fn can_succeed(id: RaftId, leader: RaftId, voters: usize, reached: &ReachabilityMap) -> bool {
+    let in_touch = reached.keys().filter(|other| can_reach(reached, id, **other) && can_reach(reached, **other, id));
+    can_reach(reached, leader, id) && in_touch.count() * 2 > voters
 }
 
 #[cfg(test)]
@@ -181,8 +188,8 @@ mod tests {
     /// Who may follow the first of three, where each calls those with these digits.
     fn successors(said: &[&str]) -> Vec<RaftId> {
         let ids = said.iter().map(|digits| digits.bytes().map(|digit| u64::from(digit - b'0')).collect::<Vec<_>>());
-        let reached: Reached = (1..).zip(ids).collect();
-        (1..=3).filter(|id| is_shut_out(1, 3, &reached) && can_succeed(*id, 1, 3, &reached)).collect()
+        let reached: ReachabilityMap = (1..).zip(ids).collect();
+        (1..=3).filter(|id| is_unreachable_by_majority(1, 3, &reached) && can_succeed(*id, 1, 3, &reached)).collect()
     }
 
     #[test]

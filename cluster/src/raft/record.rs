@@ -7,18 +7,18 @@ use openraft::{Entry, LogId, Vote};
 use serde::{Deserialize, Serialize};
 
 use super::codec;
-use super::codec::Form;
-use super::encryption::SEAL_BYTES;
+use super::codec::Codec;
+use super::encryption::ENCRYPTION_OVERHEAD;
 use super::{DiskKey, RaftId, TypeConfig};
 
-const MARK: &[u8; 4] = b"\xf5rec";
+const RECORD_MAGIC: &[u8; 4] = b"\xf5rec";
 /// A disk writes so many bytes wholly or not at all.
 const SECTOR: usize = 512;
 /// Bytes of mark and length.
-pub(super) const FRAME: usize = 8;
+pub(super) const FRAME_HEADER_BYTES: usize = 8;
 const RECORD_BYTES_MAX: usize = 256 << 20;
 /// The shortest record there is, one that appends nothing, packed, sealed and framed.
-const RECORD_BYTES_MIN: usize = FRAME + SEAL_BYTES + 9;
+const RECORD_BYTES_MIN: usize = FRAME_HEADER_BYTES + ENCRYPTION_OVERHEAD + 9;
 
 /// An entry of the log.
 pub(super) type LogEntry = Entry<TypeConfig>;
@@ -40,12 +40,12 @@ pub(super) enum Record {
 ///
 /// # Errors
 /// If it is too long to be read again.
-pub(super) fn encode(record: &Record, number: u64, key: &DiskKey, form: Form) -> Result<Vec<u8>, std::io::Error> {
-    let plain = form.write(record)?;
-    let sealed = key.seal(&number.to_le_bytes(), plain).map_err(std::io::Error::other)?;
+pub(super) fn encode(record: &Record, number: u64, key: &DiskKey, form: Codec) -> Result<Vec<u8>, std::io::Error> {
+    let plain = form.encode(record)?;
+    let sealed = key.encrypt(&number.to_le_bytes(), plain).map_err(std::io::Error::other)?;
     let length = record_length(sealed.len())?;
-    let mut bytes = Vec::with_capacity(FRAME + sealed.len());
-    bytes.extend_from_slice(MARK);
+    let mut bytes = Vec::with_capacity(FRAME_HEADER_BYTES + sealed.len());
+    bytes.extend_from_slice(RECORD_MAGIC);
     bytes.extend_from_slice(&length.to_le_bytes());
     bytes.extend(sealed);
     Ok(bytes)
@@ -59,15 +59,15 @@ fn record_length(bytes: usize) -> Result<u32, std::io::Error> {
 
 /// The record at the start of `content` with its size; `None` if it is not whole or not genuine.
 pub(super) fn read(content: &[u8], number: u64, key: &DiskKey) -> Option<(Record, usize)> {
-    let (frame, rest) = content.split_at_checked(FRAME)?;
-    let (mark, length) = frame.split_at(MARK.len());
+    let (frame, rest) = content.split_at_checked(FRAME_HEADER_BYTES)?;
+    let (mark, length) = frame.split_at(RECORD_MAGIC.len());
     let length = usize::try_from(u32::from_le_bytes(length.try_into().ok()?)).ok()?;
-    if mark != MARK || length > RECORD_BYTES_MAX {
+    if mark != RECORD_MAGIC || length > RECORD_BYTES_MAX {
         return None;
     }
-    let plain = key.open(&number.to_le_bytes(), rest.get(..length)?).ok()?;
-    let record = codec::read(&plain).ok()?;
-    Some((record, FRAME + length))
+    let plain = key.decrypt(&number.to_le_bytes(), rest.get(..length)?).ok()?;
+    let record = codec::decode(&plain).ok()?;
+    Some((record, FRAME_HEADER_BYTES + length))
 }
 
 /// Whether `tail` is a torn write: what a crash leaves of the record being written. `tail` starts at file offset `at`,
@@ -78,25 +78,26 @@ pub(super) fn read(content: &[u8], number: u64, key: &DiskKey) -> Option<(Record
 /// room. Nor need its seal be looked at where another record follows in turn: that four random bytes are a mark, and the
 /// length behind them leads to a mark again, is not to be expected.
 pub(super) fn is_torn(tail: &[u8], at: usize, number: u64, key: &DiskKey) -> bool {
-    let frames = || (1..tail.len()).filter(|offset| tail[*offset..].starts_with(MARK));
-    let begun_behind_damaged = next_frame(tail).is_some_and(|next| next.starts_with(MARK));
+    let frames = || (1..tail.len()).filter(|offset| tail[*offset..].starts_with(RECORD_MAGIC));
+    let begun_behind_damaged = bytes_after_frame(tail).is_some_and(|next| next.starts_with(RECORD_MAGIC));
     // A seal that does not open at the very start, with more behind it, is another node's file.
-    let of_another_node = number == 0 && next_frame(tail).is_some_and(|next| !next.is_empty());
-    let chained = || frames().any(|offset| next_frame(&tail[offset..]).is_some_and(|next| next.starts_with(MARK)));
+    let of_another_node = number == 0 && bytes_after_frame(tail).is_some_and(|next| !next.is_empty());
+    let chained =
+        || frames().any(|offset| bytes_after_frame(&tail[offset..]).is_some_and(|next| next.starts_with(RECORD_MAGIC)));
     let sealed = || {
         frames().any(|offset| {
             let swallowed_max = (offset / RECORD_BYTES_MIN) as u64;
-            next_frame(&tail[offset..]).is_some()
+            bytes_after_frame(&tail[offset..]).is_some()
                 && (number + 1..=number + swallowed_max.max(1)).any(|later| read(&tail[offset..], later, key).is_some())
         })
     };
-    !(begun_behind_damaged || of_another_node || was_written(tail, at, number, key) || chained() || sealed())
+    !(begun_behind_damaged || of_another_node || was_fully_written(tail, at, number, key) || chained() || sealed())
 }
 
 /// Whether all of the record that should be at the start of `tail` reached the disk, and is damaged since. A crash leaves a
 /// file that ends too early, or sectors that hold the zeros of before.
-fn was_written(tail: &[u8], at: usize, number: u64, key: &DiskKey) -> bool {
-    if tail.len() < FRAME {
+fn was_fully_written(tail: &[u8], at: usize, number: u64, key: &DiskKey) -> bool {
+    if tail.len() < FRAME_HEADER_BYTES {
         return false;
     }
     let is_zero = |part: &[u8]| part.iter().all(|byte| *byte == 0);
@@ -106,30 +107,31 @@ fn was_written(tail: &[u8], at: usize, number: u64, key: &DiskKey) -> bool {
         return false;
     }
     // Of the frame itself only a part has reached the disk: what stands there for the length is none.
-    if begin.len() < FRAME && is_zero(&rest[..rest.len().min(SECTOR)]) {
+    if begin.len() < FRAME_HEADER_BYTES && is_zero(&rest[..rest.len().min(SECTOR)]) {
         return false;
     }
-    if !tail.starts_with(MARK) {
+    if !tail.starts_with(RECORD_MAGIC) {
         return true;
     }
     // Where its length is damaged, the seal tells how long it is: it may end in zeros itself.
     let written = tail.len() - tail.iter().rev().take_while(|byte| **byte == 0).count();
-    let is_sealed = |end| tail.get(FRAME..end).is_some_and(|body| key.open(&number.to_le_bytes(), body).is_ok());
-    if (written..=written + SEAL_BYTES).any(is_sealed) {
+    let is_sealed =
+        |end| tail.get(FRAME_HEADER_BYTES..end).is_some_and(|body| key.decrypt(&number.to_le_bytes(), body).is_ok());
+    if (written..=written + ENCRYPTION_OVERHEAD).any(is_sealed) {
         return true;
     }
-    let Some(behind) = next_frame(tail) else { return false };
+    let Some(behind) = bytes_after_frame(tail) else { return false };
     let record = &tail[..tail.len() - behind.len()];
     let rest = &record[record.len().min(first_sector)..];
     !is_zero(behind) || !rest.chunks(SECTOR).any(is_zero)
 }
 
 /// What lies behind the frame at the start of `content`; `None` if there is no frame, or not the whole of it.
-fn next_frame(content: &[u8]) -> Option<&[u8]> {
-    let (frame, rest) = content.split_at_checked(FRAME)?;
-    let (mark, length) = frame.split_at(MARK.len());
+fn bytes_after_frame(content: &[u8]) -> Option<&[u8]> {
+    let (frame, rest) = content.split_at_checked(FRAME_HEADER_BYTES)?;
+    let (mark, length) = frame.split_at(RECORD_MAGIC.len());
     let length = usize::try_from(u32::from_le_bytes(length.try_into().ok()?)).ok()?;
-    if mark != MARK || length > RECORD_BYTES_MAX { None } else { rest.get(length..) }
+    if mark != RECORD_MAGIC || length > RECORD_BYTES_MAX { None } else { rest.get(length..) }
 }
 
 #[cfg(test)]
@@ -146,7 +148,7 @@ mod tests {
     fn whatever_sectors_a_crash_leaves_of_a_record_it_is_torn() {
         let key = DiskKey::new(&[3; 32]).unwrap();
         let payload = openraft::EntryPayload::Normal(crate::raft::types::Transaction(vec![7; 1_200].into()));
-        let record = encode(&Record::Append(vec![Entry { log_id: LogId::default(), payload }]), 5, &key, Form::Packed);
+        let record = encode(&Record::Append(vec![Entry { log_id: LogId::default(), payload }]), 5, &key, Codec::Packed);
         let record = record.unwrap();
         for at in 0..SECTOR {
             let sectors = (at + record.len()).div_ceil(SECTOR);
@@ -163,9 +165,9 @@ mod tests {
     #[test]
     fn no_record_is_shorter_than_the_shortest() {
         let key = DiskKey::new(&[3; 32]).unwrap();
-        assert_eq!(encode(&Record::Append(Vec::new()), 0, &key, Form::Packed).unwrap().len(), RECORD_BYTES_MIN);
+        assert_eq!(encode(&Record::Append(Vec::new()), 0, &key, Codec::Packed).unwrap().len(), RECORD_BYTES_MIN);
         for record in [Record::Append(Vec::new()), Record::Truncate(0), Record::Vote(Vote::default())] {
-            for form in [Form::Json, Form::Packed] {
+            for form in [Codec::Json, Codec::Packed] {
                 assert!(encode(&record, 0, &key, form).unwrap().len() >= RECORD_BYTES_MIN);
             }
         }

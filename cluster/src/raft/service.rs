@@ -7,7 +7,7 @@ use tonic::{Request, Response, Status};
 
 use super::codec;
 use super::election::{Elections, PreVote};
-use super::network::{Answer, MESSAGE_BYTES_MAX};
+use super::network::{MESSAGE_BYTES_MAX, PreVoteResponse};
 use super::types::{RaftId, TypeConfig};
 use crate::api::RaftMessage;
 use crate::api::raft_server::{Raft, RaftServer};
@@ -39,7 +39,8 @@ impl RaftService {
                          manager",
             ));
         }
-        codec::read(&message.payload).map_err(|error| Status::invalid_argument(format!("not a raft message: {error}")))
+        codec::decode(&message.payload)
+            .map_err(|error| Status::invalid_argument(format!("not a raft message: {error}")))
     }
 
     fn encode<T: Serialize>(&self, answer: &T) -> Result<Response<RaftMessage>, Status> {
@@ -55,7 +56,7 @@ impl Raft for RaftService {
         let rpc = self.decode(request)?;
         let answer = self.raft.append_entries(rpc).await;
         if answer.as_ref().is_ok_and(|answer| !matches!(answer, AppendEntriesResponse::HigherVote(_))) {
-            self.elections.contact.note();
+            self.elections.contact.record_contact();
         }
         self.encode(&answer)
     }
@@ -64,29 +65,29 @@ impl Raft for RaftService {
         let rpc: VoteRequest<RaftId> = self.decode(request)?;
         // Record this before the vote is on disk. Otherwise this member could start its own election meanwhile, and
         // depose the candidate it votes for.
-        if self.elections.answer(PreVote { last_log_id: rpc.last_log_id }) == Answer::Yes {
-            self.elections.contact.note();
+        if self.elections.handle_pre_vote(PreVote { last_log_id: rpc.last_log_id }) == PreVoteResponse::Yes {
+            self.elections.contact.record_contact();
         }
         let answer = self.raft.vote(rpc).await;
         if answer.as_ref().is_ok_and(|answer| answer.vote_granted) {
-            self.elections.contact.note();
+            self.elections.contact.record_contact();
         }
         self.encode(&answer)
     }
 
     async fn pre_vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         if let Some(caller) = request.extensions().get::<Caller>() {
-            self.elections.note_question(caller.node_id.as_str());
+            self.elections.record_pre_vote_from(caller.node_id.as_str());
         }
         let question = self.decode(request)?;
-        self.encode(&self.elections.answer(question))
+        self.encode(&self.elections.handle_pre_vote(question))
     }
 
     async fn install_snapshot(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let rpc = self.decode(request)?;
         let answer = self.raft.install_snapshot(rpc).await;
         if answer.is_ok() {
-            self.elections.contact.note();
+            self.elections.contact.record_contact();
         }
         self.encode(&answer)
     }

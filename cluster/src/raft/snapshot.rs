@@ -8,23 +8,23 @@ use std::sync::{Arc, Mutex, PoisonError};
 use openraft::{LogId, Snapshot, SnapshotMeta};
 use tokio::sync::watch;
 
-use super::files::{FileSystem, context};
+use super::files::{FileSystem, file_error};
 use super::{DiskKey, Node, RaftError, RaftId, TypeConfig};
 
-const CONTEXT: &[u8] = b"snapshot 1";
+const ENCRYPTION_CONTEXT: &[u8] = b"snapshot 1";
 /// How the names of older ones begin; the index has as many digits as it can have, so that they sort by age.
-const OLDER: &str = "snapshot-";
+const OLD_SNAPSHOT_PREFIX: &str = "snapshot-";
 
 /// A snapshot's description with the encoded `StoreSnapshot`.
 #[derive(Debug, Clone)]
-pub(super) struct Stored {
+pub(super) struct StoredSnapshot {
     /// Up to which entry it reaches, and the membership then.
     pub meta: SnapshotMeta<RaftId, Node>,
     /// The objects.
     pub data: Arc<Vec<u8>>,
 }
 
-impl Stored {
+impl StoredSnapshot {
     /// In the form in which openraft sends it.
     pub(super) fn to_openraft(&self) -> Snapshot<TypeConfig> {
         Snapshot { meta: self.meta.clone(), snapshot: Box::new(Cursor::new(self.data.as_ref().clone())) }
@@ -38,7 +38,7 @@ pub(super) struct SnapshotFile {
     path: PathBuf,
     key: Arc<DiskKey>,
     /// Never held while the disk is waited for: async threads read it.
-    current: Mutex<Option<Stored>>,
+    current: Mutex<Option<StoredSnapshot>>,
     /// Keeps the writers of the files apart.
     writing: Mutex<()>,
     /// Up to which entry the file reaches.
@@ -54,11 +54,11 @@ impl SnapshotFile {
         let current = match files.read(path) {
             Ok(sealed) => {
                 let failure = || RaftError::Sealed { path: path.to_owned() };
-                let plain = key.open(CONTEXT, &sealed).map_err(|_| failure())?;
+                let plain = key.decrypt(ENCRYPTION_CONTEXT, &sealed).map_err(|_| failure())?;
                 Some(decode(&plain).ok_or_else(failure)?)
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            Err(error) => return Err(context("read", path)(error)),
+            Err(error) => return Err(file_error("read", path)(error)),
         };
         let reaches = watch::Sender::new(current.as_ref().and_then(|stored| stored.meta.last_log_id));
         Ok(Self { files, path: path.to_owned(), key, current: Mutex::new(current), writing: Mutex::new(()), reaches })
@@ -70,12 +70,12 @@ impl SnapshotFile {
     }
 
     /// Signals up to which entry it reaches.
-    pub(super) fn reaches(&self) -> watch::Receiver<Option<LogId<RaftId>>> {
+    pub(super) fn watch_last_log_id(&self) -> watch::Receiver<Option<LogId<RaftId>>> {
         self.reaches.subscribe()
     }
 
     /// The newest one.
-    pub(super) fn current(&self) -> Option<Stored> {
+    pub(super) fn current(&self) -> Option<StoredSnapshot> {
         self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -83,7 +83,7 @@ impl SnapshotFile {
     ///
     /// # Errors
     /// If it cannot be written. The older one is then still there.
-    pub(super) fn save(&self, stored: Stored, older: u64) -> Result<(), std::io::Error> {
+    pub(super) fn save(&self, stored: StoredSnapshot, older: u64) -> Result<(), std::io::Error> {
         let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let current = self.current();
         if current.as_ref().is_some_and(|c| c.meta.last_log_id > stored.meta.last_log_id) {
@@ -94,11 +94,11 @@ impl SnapshotFile {
         let mut plain = length.to_le_bytes().to_vec();
         plain.extend(meta);
         plain.extend_from_slice(&stored.data);
-        let sealed = self.key.seal(CONTEXT, plain).map_err(std::io::Error::other)?;
+        let sealed = self.key.encrypt(ENCRYPTION_CONTEXT, plain).map_err(std::io::Error::other)?;
         if let Some(before) = current.as_ref().filter(|_| older > 0) {
             let index = before.meta.last_log_id.map_or(0, |id| id.index);
             // There already, if a crash came before the replacement.
-            let _ = self.files.link(&self.path, &self.path.with_file_name(format!("{OLDER}{index:020}")));
+            let _ = self.files.link(&self.path, &self.path.with_file_name(format!("{OLD_SNAPSHOT_PREFIX}{index:020}")));
         }
         self.files.replace(&self.path, &sealed).map_err(RaftError::from)?;
         let reaches = stored.meta.last_log_id;
@@ -114,29 +114,32 @@ impl SnapshotFile {
     ///
     /// # Errors
     /// If one cannot be read or written. What the newest was sealed with still opens it then.
-    pub(super) fn reseal(&self) -> Result<(), RaftError> {
+    pub(super) fn reencrypt(&self) -> Result<(), RaftError> {
         let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let current = self.current();
         let newest = current.is_some().then(|| self.path.clone());
-        let older = self.older().map_err(context("list the snapshots beside", &self.path))?;
+        let older = self.list_old_snapshots().map_err(file_error("list the snapshots beside", &self.path))?;
         for path in older.into_iter().chain(newest) {
-            let sealed = self.files.read(&path).map_err(context("read", &path))?;
-            let Ok(plain) = self.key.open(CONTEXT, &sealed) else {
+            let sealed = self.files.read(&path).map_err(file_error("read", &path))?;
+            let Ok(plain) = self.key.decrypt(ENCRYPTION_CONTEXT, &sealed) else {
                 tracing::warn!(path = %path.display(), "cannot re-encrypt a damaged snapshot");
                 continue;
             };
-            let sealed =
-                self.key.seal(CONTEXT, plain).map_err(std::io::Error::other).map_err(context("seal", &path))?;
+            let sealed = self
+                .key
+                .encrypt(ENCRYPTION_CONTEXT, plain)
+                .map_err(std::io::Error::other)
+                .map_err(file_error("seal", &path))?;
             self.files.replace(&path, &sealed)?;
         }
         Ok(())
     }
 
     /// Those that are kept beside the newest, by age.
-    fn older(&self) -> Result<Vec<PathBuf>, std::io::Error> {
+    fn list_old_snapshots(&self) -> Result<Vec<PathBuf>, std::io::Error> {
         let Some(directory) = self.path.parent() else { return Ok(Vec::new()) };
         let is_older = |path: &PathBuf| {
-            path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with(OLDER))
+            path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with(OLD_SNAPSHOT_PREFIX))
         };
         let mut older = self.files.list(directory)?;
         older.retain(is_older);
@@ -145,17 +148,17 @@ impl SnapshotFile {
     }
 
     fn prune(&self, keep: usize) -> Result<(), std::io::Error> {
-        let older = self.older()?;
+        let older = self.list_old_snapshots()?;
         let excess = older.len().saturating_sub(keep);
         older.iter().take(excess).try_for_each(|path| self.files.remove(path))
     }
 }
 
-fn decode(plain: &[u8]) -> Option<Stored> {
+fn decode(plain: &[u8]) -> Option<StoredSnapshot> {
     let (length, rest) = plain.split_at_checked(4)?;
     let length = usize::try_from(u32::from_le_bytes(length.try_into().ok()?)).ok()?;
     let (meta, data) = rest.split_at_checked(length)?;
-    Some(Stored { meta: serde_json::from_slice(meta).ok()?, data: Arc::new(data.to_vec()) })
+    Some(StoredSnapshot { meta: serde_json::from_slice(meta).ok()?, data: Arc::new(data.to_vec()) })
 }
 
 #[cfg(test)]
@@ -180,7 +183,7 @@ mod tests {
                 last_membership: StoredMembership::default(),
                 snapshot_id: next.to_string(),
             };
-            file.save(Stored { meta, data: Arc::new(vec![1]) }, older).unwrap();
+            file.save(StoredSnapshot { meta, data: Arc::new(vec![1]) }, older).unwrap();
             let mut indexes = Vec::new();
             for entry in std::fs::read_dir(directory.path()).unwrap() {
                 let path = entry.unwrap().path();
@@ -212,7 +215,7 @@ mod tests {
             last_membership: StoredMembership::default(),
             snapshot_id: "1".to_owned(),
         };
-        let stored = Stored { meta, data: Arc::new(vec![1; 100]) };
+        let stored = StoredSnapshot { meta, data: Arc::new(vec![1; 100]) };
         SnapshotFile::open(Arc::new(SystemFiles::default()), &path, key.clone()).unwrap().save(stored, 0).unwrap();
         let whole = std::fs::read(&path).unwrap();
         for byte in 0..whole.len() {

@@ -8,9 +8,9 @@ use crate::env::Work;
 
 /// Does one thing after the other. It ends when it is dropped.
 #[derive(Debug)]
-pub(super) struct Thread(Sender<Work>);
+pub(super) struct WorkerThread(Sender<Work>);
 
-impl Thread {
+impl WorkerThread {
     /// Starts it.
     ///
     /// # Errors
@@ -22,7 +22,7 @@ impl Thread {
     }
 
     /// Queues `work`. If it cannot run, it is dropped, which a waiting caller notices.
-    pub(super) fn begin(&self, work: Work) {
+    pub(super) fn submit(&self, work: Work) {
         if self.0.send(work).is_err() {
             tracing::error!("the log's thread has ended");
         }

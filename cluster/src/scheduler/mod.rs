@@ -18,23 +18,23 @@ use std::sync::Arc;
 
 use skep_common::duration::SECOND_NS;
 
-use crate::model::{NodeId, Place, Service, ServiceId, Task, TaskState};
-use crate::reconciler::{Brain, Decision, IdSource};
-use crate::store::{Reader, View, update};
-use filters::{Filter, Refusal};
-use neighbours::{Demands, Pull};
-use nodes::{NodeInfo, Survey};
-use rank::Taste;
-use reasons::{explain, outline};
+use crate::model::{NodeId, Service, ServiceId, Task, TaskSlot, TaskState};
+use crate::reconciler::{Decision, IdSource, Reconciler};
+use crate::store::{ChangeReader, View, update};
+use filters::{Filter, RejectReason};
+use neighbours::{AffinityPreference, AffinityRules};
+use nodes::{NodeInfo, NodeInfoCache};
+use rank::RankingPreferences;
+use reasons::{explain_unschedulable, strip_details};
 
 pub(crate) use rebalance::Rebalancer;
 
 /// How often the details in a pending task's reason are refreshed. They change with every task that starts or ends.
-const DETAILS_NS: i64 = 30 * SECOND_NS;
+const REASON_REFRESH_INTERVAL_NS: i64 = 30 * SECOND_NS;
 
 /// Placement hints from outside the store. They change constantly, and only break ties.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Merits {
+pub(crate) struct PlacementHints {
     /// Those that have the image.
     pub having: BTreeSet<NodeId>,
     /// CPU demand of each node, in quarters of its capacity.
@@ -42,73 +42,73 @@ pub(crate) struct Merits {
 }
 
 /// Returns the placement hints that nodes have reported, for an image.
-pub(crate) type Hearsay = Arc<dyn Fn(&str) -> Merits + Send + Sync>;
+pub(crate) type HintSource = Arc<dyn Fn(&str) -> PlacementHints + Send + Sync>;
 
 /// The reconciler that assigns tasks to nodes.
 #[derive(Default)]
 pub(crate) struct Scheduler {
-    reader: Reader,
-    survey: Survey,
-    hearsay: Option<Hearsay>,
+    reader: ChangeReader,
+    survey: NodeInfoCache,
+    hearsay: Option<HintSource>,
 }
 
 impl Scheduler {
     /// One that heeds what the nodes tell.
-    pub(crate) fn hearing(hearsay: Hearsay) -> Self {
+    pub(crate) fn with_hints(hearsay: HintSource) -> Self {
         Self { hearsay: Some(hearsay), ..Self::default() }
     }
 }
 
-impl Brain for Scheduler {
+impl Reconciler for Scheduler {
     fn name(&self) -> &'static str {
         "scheduler"
     }
 
     fn decide(&mut self, view: &View, now_ns: i64, _: IdSource<'_>) -> Decision {
-        self.survey.heed(self.reader.read(view, now_ns));
+        self.survey.apply_changes(self.reader.read(view, now_ns));
         // Also when nothing is pending, so that the next task does not pay for all the accumulated changes.
-        let nodes = self.survey.of(view, now_ns);
-        let groups = pending(view);
+        let nodes = self.survey.refresh(view, now_ns);
+        let groups = pending_task_groups(view);
         if groups.is_empty() {
             return Decision::default();
         }
-        let demands = Demands::new(view);
+        let demands = AffinityRules::new(view);
         let (hearsay, taken) = (self.hearsay.as_ref(), BTreeSet::new());
-        let mut round = Round { demands, nodes, hearsay, now_ns, taken, decision: Decision::default() };
+        let mut round = SchedulingPass { demands, nodes, hearsay, now_ns, taken, decision: Decision::default() };
         let is_short = groups.values().flatten().any(|task| !task.status.err.is_empty());
         let mut kept = if is_short { awaiting_successors(view) } else { Vec::new() };
         for ((claim, ..), tasks) in groups {
-            if claim >= Claim::Displaced {
-                round.keep_rooms(std::mem::take(&mut kept));
+            if claim >= SchedulingPriority::Displaced {
+                round.reserve_capacity_of(std::mem::take(&mut kept));
             }
             let Some(first) = tasks.first() else { continue };
             let filter = Filter::new(first, &round.demands);
             let service = view.services().get(&first.service_id).map(AsRef::as_ref);
             let (bound, mut free): (Vec<&Task>, Vec<&Task>) =
-                tasks.into_iter().partition(|task| bound_to(view, service, task).is_some());
+                tasks.into_iter().partition(|task| required_node(view, service, task).is_some());
             let moving = OnceCell::new();
             for task in bound {
-                let other = round.other_with_balancers(service, task, &filter, &moving);
-                let node = other.as_ref().map(NodeId::as_str).or_else(|| bound_to(view, service, task));
-                round.confirm(task, node, &filter);
+                let other = round.fallback_node_with_balancers(service, task, &filter, &moving);
+                let node = other.as_ref().map(NodeId::as_str).or_else(|| required_node(view, service, task));
+                round.assign_to_bound_node(task, node, &filter);
             }
-            if claim == Claim::Succeeds {
-                kept.extend(round.put_off(&mut free, &filter));
+            if claim == SchedulingPriority::Succeeds {
+                kept.extend(round.defer_until_predecessor_stops(&mut free, &filter));
             }
             let followers = service
-                .filter(|_| matches!(claim, Claim::Succeeds | Claim::Displaced))
+                .filter(|_| matches!(claim, SchedulingPriority::Succeeds | SchedulingPriority::Displaced))
                 .map(|it| round.demands.followers(it));
-            round.place(free, &filter, followers.unwrap_or_default());
+            round.place_tasks(free, &filter, followers.unwrap_or_default());
         }
-        let Round { taken, decision, .. } = round;
-        self.survey.doubt(taken);
+        let SchedulingPass { taken, decision, .. } = round;
+        self.survey.invalidate(taken);
         decision
     }
 }
 
 /// Scheduling order: the capacity that a task frees goes to the next task in its slot, however long others have waited.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Claim {
+enum SchedulingPriority {
     HasVolumes,
     Succeeds,
     /// The task before it ran on a node that takes none now, so it has left no room.
@@ -117,21 +117,24 @@ enum Claim {
 }
 
 /// The tasks that want a node, in groups of equal ones, in their order.
-fn pending(view: &View) -> BTreeMap<(Claim, &ServiceId, u64), Vec<&Task>> {
+fn pending_task_groups(view: &View) -> BTreeMap<(SchedulingPriority, &ServiceId, u64), Vec<&Task>> {
     let (mut groups, mut left) = (BTreeMap::<_, Vec<&Task>>::new(), BTreeMap::new());
     for task in view.unassigned().filter(|task| task.state() == TaskState::Pending && task.is_wanted()) {
-        let left: &BTreeMap<Place, &Task> = left.entry(&task.service_id).or_insert_with(|| {
-            let former = view.tasks_of_service(&task.service_id).filter(|it| !it.is_wanted() && it.hands_room_on());
+        let left: &BTreeMap<TaskSlot, &Task> = left.entry(&task.service_id).or_insert_with(|| {
+            let former =
+                view.tasks_of_service(&task.service_id).filter(|it| !it.is_wanted() && it.passes_on_reservation());
             let mut former: Vec<&Task> = former.map(AsRef::as_ref).collect();
             former.sort_by(|a, b| a.age().cmp(&b.age()));
-            former.into_iter().map(|it| (it.place(), it)).collect()
+            former.into_iter().map(|it| (it.task_slot(), it)).collect()
         });
         let claim = match view.services().get(&task.service_id).and_then(|service| service.volume_node(task.slot)) {
-            Some(_) => Claim::HasVolumes,
-            None => match left.get(&task.place()) {
-                Some(last) if view.node_of(last).is_some_and(|node| node.may_take_tasks()) => Claim::Succeeds,
-                Some(_) => Claim::Displaced,
-                None => Claim::None,
+            Some(_) => SchedulingPriority::HasVolumes,
+            None => match left.get(&task.task_slot()) {
+                Some(last) if view.node_of(last).is_some_and(|node| node.may_take_tasks()) => {
+                    SchedulingPriority::Succeeds
+                }
+                Some(_) => SchedulingPriority::Displaced,
+                None => SchedulingPriority::None,
             },
         };
         groups.entry((claim, &task.service_id, task.spec_version)).or_default().push(task);
@@ -141,16 +144,18 @@ fn pending(view: &View) -> BTreeMap<(Claim, &ServiceId, u64), Vec<&Task>> {
 
 /// The tasks whose successors are made, and are about to get their addresses.
 fn awaiting_successors(view: &View) -> Vec<&Task> {
-    let mut coming: BTreeMap<&ServiceId, BTreeSet<Place>> = BTreeMap::new();
+    let mut coming: BTreeMap<&ServiceId, BTreeSet<TaskSlot>> = BTreeMap::new();
     for task in view.unassigned().filter(|it| it.state() == TaskState::New && it.is_wanted()) {
         if task.status.err.is_empty() {
-            coming.entry(&task.service_id).or_default().insert(task.place());
+            coming.entry(&task.service_id).or_default().insert(task.task_slot());
         }
     }
-    let mut last: BTreeMap<(&ServiceId, Place), &Task> = BTreeMap::new();
+    let mut last: BTreeMap<(&ServiceId, TaskSlot), &Task> = BTreeMap::new();
     for (service, places) in coming {
-        for task in view.tasks_of_service(service).filter(|it| it.hands_room_on() && places.contains(&it.place())) {
-            let place = (service, task.place());
+        for task in
+            view.tasks_of_service(service).filter(|it| it.passes_on_reservation() && places.contains(&it.task_slot()))
+        {
+            let place = (service, task.task_slot());
             if last.get(&place).is_none_or(|other| other.age() < task.age()) {
                 last.insert(place, task);
             }
@@ -160,35 +165,37 @@ fn awaiting_successors(view: &View) -> Vec<&Task> {
 }
 
 /// One call: what is known, what was decided.
-struct Round<'a> {
-    demands: Demands<'a>,
+struct SchedulingPass<'a> {
+    demands: AffinityRules<'a>,
     nodes: &'a mut BTreeMap<NodeId, NodeInfo>,
-    hearsay: Option<&'a Hearsay>,
+    hearsay: Option<&'a HintSource>,
     now_ns: i64,
     /// Nodes that got a task, or keep room for one.
     taken: BTreeSet<NodeId>,
     decision: Decision,
 }
 
-impl<'a> Round<'a> {
+impl<'a> SchedulingPass<'a> {
     /// Keeps the capacity of these tasks from all tasks placed later in this pass.
-    fn keep_rooms(&mut self, tasks: Vec<&Task>) {
+    fn reserve_capacity_of(&mut self, tasks: Vec<&Task>) {
         for task in tasks {
             let Some(info) = self.nodes.get_mut(&task.node_id) else { continue };
-            info.keep_room(task);
+            info.reserve_for_successor(task);
             self.taken.insert(task.node_id.clone());
         }
     }
 
     /// With spread preferences, defers tasks whose stopping predecessor still fills its node, since they might
     /// otherwise leave its branch for good. Returns those predecessors.
-    fn put_off(&self, tasks: &mut Vec<&Task>, filter: &Filter) -> Vec<&'a Task> {
+    fn defer_until_predecessor_stops(&self, tasks: &mut Vec<&Task>, filter: &Filter) -> Vec<&'a Task> {
         let waits = |task: &Task| task.desired_state == TaskState::Ready && !task.spec.placement.spread.is_empty();
         let slots: BTreeSet<u64> = tasks.iter().filter(|it| waits(it)).map(|it| it.slot).collect();
         if slots.is_empty() {
             return Vec::new();
         }
-        let is_full = |info: &NodeInfo| matches!(filter.refuse(info), Some(Refusal::Resources | Refusal::HostPort));
+        let is_full = |info: &NodeInfo| {
+            matches!(filter.reject_reason(info), Some(RejectReason::Resources | RejectReason::HostPort))
+        };
         let all = self.demands.view.tasks_of_service(&filter.service).map(|it| &**it);
         let stopping = all.filter(|it| !it.is_wanted() && it.is_on_its_node() && slots.contains(&it.slot));
         let filling: Vec<&Task> = stopping.filter(|it| self.nodes.get(&it.node_id).is_some_and(is_full)).collect();
@@ -199,7 +206,7 @@ impl<'a> Round<'a> {
 
     /// Another node for a task that is pinned because addresses are short, if it does not fit its node or keeps failing
     /// there. A node already on its networks needs no new address either. `moving` caches the service's moving slots.
-    fn other_with_balancers(
+    fn fallback_node_with_balancers(
         &self,
         service: Option<&Service>,
         task: &Task,
@@ -208,7 +215,7 @@ impl<'a> Round<'a> {
     ) -> Option<NodeId> {
         let home = self.nodes.get(&task.preferred_node).filter(|_| task.node_id.is_empty())?;
         let is_faulty = |info: &NodeInfo| info.is_faulty(&task.service_id, task.spec_version);
-        if service?.volume_node(task.slot).is_some() || filter.refuse(home).is_none() && !is_faulty(home) {
+        if service?.volume_node(task.slot).is_some() || filter.reject_reason(home).is_none() && !is_faulty(home) {
             return None;
         }
         let moving = moving.get_or_init(|| {
@@ -219,24 +226,31 @@ impl<'a> Round<'a> {
             // A move is to that node or to none.
             return None;
         }
-        let fitting =
-            self.nodes.values().filter(|info| task.finds_balancers_on(&info.node) && filter.refuse(info).is_none());
+        let fitting = self
+            .nodes
+            .values()
+            .filter(|info| task.has_load_balancers_on(&info.node) && filter.reject_reason(info).is_none());
         let best = fitting.min_by_key(|info| (is_faulty(info), info.tasks_of(&task.service_id), info.tasks))?;
         Some(best.node.id.clone())
     }
 
     /// A task of a global service, one that moves, or one with volumes has its node already; it only has to fit.
-    fn confirm(&mut self, task: &Task, node: Option<&str>, filter: &Filter) {
+    fn assign_to_bound_node(&mut self, task: &Task, node: Option<&str>, filter: &Filter) {
         let Some(info) = node.and_then(|node| self.nodes.get_mut(node)) else {
-            return refuse(task, "no suitable node (its node was removed)", self.now_ns, &mut self.decision);
+            return set_pending_reason(
+                task,
+                "no suitable node (its node was removed)",
+                self.now_ns,
+                &mut self.decision,
+            );
         };
-        if filter.refuse(info).is_some() {
-            let mut reason = explain(filter, [&*info]);
+        if filter.reject_reason(info).is_some() {
+            let mut reason = explain_unschedulable(filter, [&*info]);
             if task.node_id.is_empty() && task.preferred_node.is_empty() {
                 reason = format!("its volumes are on {}: {reason}", info.node.hostname());
             }
-            refuse(task, &reason, self.now_ns, &mut self.decision);
-        } else if let Some(assigned) = assigned(task, info, self.now_ns) {
+            set_pending_reason(task, &reason, self.now_ns, &mut self.decision);
+        } else if let Some(assigned) = assign_task(task, info, self.now_ns) {
             info.add(&assigned);
             self.taken.insert(info.node.id.clone());
             self.decision.change(update(assigned));
@@ -244,53 +258,53 @@ impl<'a> Round<'a> {
     }
 
     /// The `followers` have come to be beside the tasks that these replace, and are no reason to go to an emptier node.
-    fn place(&mut self, mut tasks: Vec<&Task>, filter: &Filter, followers: Vec<ServiceId>) {
+    fn place_tasks(&mut self, mut tasks: Vec<&Task>, filter: &Filter, followers: Vec<ServiceId>) {
         let Some(first) = tasks.first() else { return };
         let merits = self.hearsay.map(|heard| heard(&first.spec.container.image)).unwrap_or_default();
-        let mut taste = taste(&self.demands, first, merits);
-        taste.pulls.extend((!followers.is_empty()).then_some(Pull { services: followers, weight: 1 }));
-        let mut queue = rank::Queue::new(first, self.nodes, filter, taste, tasks.len());
+        let mut taste = ranking_preferences(&self.demands, first, merits);
+        taste.pulls.extend((!followers.is_empty()).then_some(AffinityPreference { services: followers, weight: 1 }));
+        let mut queue = rank::NodeQueue::new(first, self.nodes, filter, taste, tasks.len());
         tasks.sort_by(|a, b| (a.slot, &a.id).cmp(&(b.slot, &b.id)));
         let mut reason = None;
         for task in tasks {
             let Some(info) = queue.next(self.nodes, filter) else {
-                let reason = reason.get_or_insert_with(|| explain(filter, self.nodes.values()));
-                refuse(task, reason, self.now_ns, &mut self.decision);
+                let reason = reason.get_or_insert_with(|| explain_unschedulable(filter, self.nodes.values()));
+                set_pending_reason(task, reason, self.now_ns, &mut self.decision);
                 continue;
             };
-            let Some(assigned) = assigned(task, info, self.now_ns) else { continue };
+            let Some(assigned) = assign_task(task, info, self.now_ns) else { continue };
             info.add(&assigned);
             self.taken.insert(info.node.id.clone());
-            queue.placed(info);
+            queue.record_placement(info);
             self.decision.change(update(assigned));
         }
     }
 }
 
 /// The node on which it has to be. A node that was removed has taken its volumes along.
-fn bound_to<'a>(view: &View, service: Option<&'a Service>, task: &'a Task) -> Option<&'a str> {
+fn required_node<'a>(view: &View, service: Option<&'a Service>, task: &'a Task) -> Option<&'a str> {
     let chosen = [&task.node_id, &task.preferred_node].into_iter().map(NodeId::as_str).find(|node| !node.is_empty());
     let of_volumes = || service?.volume_node(task.slot).filter(|node| view.nodes().contains_key(*node));
     chosen.or_else(of_volumes)
 }
 
-fn taste(demands: &Demands<'_>, task: &Task, merits: Merits) -> Taste {
-    let packed_by = demands.view.packs(&task.spec).then(|| task.spec.resources.reservations.clone());
-    Taste { pulls: demands.pulls(task), packed_by, merits }
+fn ranking_preferences(demands: &AffinityRules<'_>, task: &Task, merits: PlacementHints) -> RankingPreferences {
+    let packed_by = demands.view.uses_binpack(&task.spec).then(|| task.spec.resources.reservations.clone());
+    RankingPreferences { pulls: demands.preferences_for(task), packed_by, merits }
 }
 
-fn assigned(task: &Task, info: &NodeInfo, now_ns: i64) -> Option<Task> {
+fn assign_task(task: &Task, info: &NodeInfo, now_ns: i64) -> Option<Task> {
     let task = task.advanced(TaskState::Assigned, "scheduler assigned task to node", now_ns)?;
     let assigned_resources = info.available.claim(&task.spec.resources.reservations);
     Some(Task { node_id: info.node.id.clone(), preferred_node: NodeId::default(), assigned_resources, ..task })
 }
 
-fn refuse(task: &Task, reason: &str, now_ns: i64, decision: &mut Decision) {
+fn set_pending_reason(task: &Task, reason: &str, now_ns: i64, decision: &mut Decision) {
     if task.status.err == reason {
         return;
     }
-    let due = task.meta.updated_at_ns.saturating_add(DETAILS_NS);
-    if now_ns < due && outline(&task.status.err) == outline(reason) {
+    let due = task.meta.updated_at_ns.saturating_add(REASON_REFRESH_INTERVAL_NS);
+    if now_ns < due && strip_details(&task.status.err) == strip_details(reason) {
         decision.wake(due);
         return;
     }
@@ -318,11 +332,11 @@ mod tests {
         let tasks = [task("old", TaskState::Running, "a"), task("new", TaskState::Pending, "")];
         let (mut view, actions) = (View::default(), nodes.into_iter().chain(tasks).collect());
         view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
-        let merits = Merits {
+        let merits = PlacementHints {
             having: having.iter().map(|id| (*id).into()).collect(),
             busy: Arc::new(busy.iter().map(|(id, quarters)| ((*id).into(), *quarters)).collect()),
         };
-        let mut scheduler = Scheduler::hearing(Arc::new(move |_| merits.clone()));
+        let mut scheduler = Scheduler::with_hints(Arc::new(move |_| merits.clone()));
         for unit in scheduler.decide(&view.clone(), 1, &mut String::new).changes {
             view.apply(&StoreTransaction { actions: unit, ..StoreTransaction::default() }, 2).unwrap();
         }
@@ -356,7 +370,9 @@ mod tests {
             }));
             let mut view = View::default();
             view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
-            View::walks_of(|| assert!(!Scheduler::default().decide(&view, 1, &mut String::new).changes.is_empty()))
+            View::count_task_scans(|| {
+                assert!(!Scheduler::default().decide(&view, 1, &mut String::new).changes.is_empty())
+            })
         };
         assert_eq!(walks(20), walks(1));
     }

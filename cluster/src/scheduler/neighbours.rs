@@ -5,7 +5,7 @@ use crate::model::{Service, ServiceId, Task};
 use crate::store::{ServiceGroup, View};
 
 /// The affinity constraints of all services in the swarm.
-pub(super) struct Demands<'a> {
+pub(super) struct AffinityRules<'a> {
     /// Of which they are.
     pub view: &'a View,
     all: Vec<(&'a Service, Constraint)>,
@@ -13,7 +13,7 @@ pub(super) struct Demands<'a> {
 
 /// Services that a node must, or must not, have tasks of.
 #[derive(Debug)]
-pub(super) struct Neighbours {
+pub(super) struct AffinityConstraint {
     /// As its user wrote it.
     pub text: String,
     /// Any of them.
@@ -24,19 +24,19 @@ pub(super) struct Neighbours {
 
 /// By how many tasks a node is preferred for having tasks of a service.
 #[derive(Debug)]
-pub(super) struct Pull {
+pub(super) struct AffinityPreference {
     /// Any of them.
     pub services: Vec<ServiceId>,
     /// Below 0, it is avoided.
     pub weight: i64,
 }
 
-impl<'a> Demands<'a> {
+impl<'a> AffinityRules<'a> {
     /// What all services demand.
     pub(super) fn new(view: &'a View) -> Self {
         let of_service = |service: &'a Service| {
-            let rules = constraints::accepted(&service.spec.task.placement.constraints);
-            rules.into_iter().filter(Constraint::is_of_services).map(move |rule| (service, rule))
+            let rules = constraints::parse_stored(&service.spec.task.placement.constraints);
+            rules.into_iter().filter(Constraint::is_service_constraint).map(move |rule| (service, rule))
         };
         let demanding = view.services_in(&ServiceGroup::WithAffinity).filter(|s| !s.pending_delete);
         let all = demanding.flat_map(|s| of_service(s)).collect();
@@ -44,24 +44,24 @@ impl<'a> Demands<'a> {
     }
 
     /// A task's own affinity constraints, plus other services' anti-affinity to it: anti-affinity is symmetric.
-    pub(super) fn of(&self, task: &Task, own: &[Constraint]) -> Vec<Neighbours> {
+    pub(super) fn constraints_for(&self, task: &Task, own: &[Constraint]) -> Vec<AffinityConstraint> {
         let mut found = Vec::new();
-        for rule in own.iter().filter(|rule| rule.is_of_services()) {
+        for rule in own.iter().filter(|rule| rule.is_service_constraint()) {
             let mut wanted = false;
             let mut services = Vec::new();
             for service in self.services() {
-                if let Some((is_meant, must_be_there)) = rule.neighbour(service) {
+                if let Some((is_meant, must_be_there)) = rule.service_affinity(service) {
                     wanted = must_be_there;
                     services.extend(is_meant.then(|| service.id.clone()));
                 }
             }
-            found.push(Neighbours { text: rule.text().to_owned(), services, wanted });
+            found.push(AffinityConstraint { text: rule.text().to_owned(), services, wanted });
         }
         let Some(service) = self.view.services().get(&task.service_id) else { return found };
         for (other, rule) in self.all.iter().filter(|(other, _)| other.id != service.id) {
-            if rule.neighbour(service) == Some((true, false)) {
+            if rule.service_affinity(service) == Some((true, false)) {
                 let text = format!("{} of service {}", rule.text(), other.name());
-                found.push(Neighbours { text, services: vec![other.id.clone()], wanted: false });
+                found.push(AffinityConstraint { text, services: vec![other.id.clone()], wanted: false });
             }
         }
         found
@@ -69,20 +69,20 @@ impl<'a> Demands<'a> {
 
     /// The other services that have to be beside this one, or wish to.
     pub(super) fn followers(&self, service: &Service) -> Vec<ServiceId> {
-        let demanding = self.all.iter().filter(|(_, rule)| rule.neighbour(service) == Some((true, true)));
+        let demanding = self.all.iter().filter(|(_, rule)| rule.service_affinity(service) == Some((true, true)));
         let wishes = |other: &&Service| {
             let mut affinities = other.spec.task.placement.affinities.iter();
-            affinities.any(|affinity| affinity.weight > 0 && constraints::is_service(service, &affinity.service))
+            affinities.any(|affinity| affinity.weight > 0 && constraints::matches_service(service, &affinity.service))
         };
         let all = demanding.map(|(other, _)| *other).chain(self.services().filter(wishes));
         all.filter(|other| other.id != service.id).map(|other| other.id.clone()).collect()
     }
 
     /// A task's weighted affinity preferences.
-    pub(super) fn pulls(&self, task: &Task) -> Vec<Pull> {
+    pub(super) fn preferences_for(&self, task: &Task) -> Vec<AffinityPreference> {
         let pull = |affinity: &crate::model::Affinity| {
-            let meant = self.services().filter(|service| constraints::is_service(service, &affinity.service));
-            Pull { services: meant.map(|service| service.id.clone()).collect(), weight: affinity.weight }
+            let meant = self.services().filter(|service| constraints::matches_service(service, &affinity.service));
+            AffinityPreference { services: meant.map(|service| service.id.clone()).collect(), weight: affinity.weight }
         };
         task.spec.placement.affinities.iter().map(pull).collect()
     }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use skep_common::duration::SECOND_NS;
 
-use crate::model::{Free, Node, NodeId, PortProtocol, ServiceId, Task, TaskState};
-use crate::store::{News, View};
+use crate::model::{FreeResources, Node, NodeId, PortProtocol, ServiceId, Task, TaskState};
+use crate::store::{View, ViewChanges};
 
 /// So many failures of a service's version within [`FAILURE_WINDOW_NS`] send a node to the end of the queue.
 /// A slot's history holds four dead tasks next to the living one.
@@ -21,7 +21,7 @@ pub(crate) struct NodeInfo {
     /// As committed.
     pub node: Arc<Node>,
     /// Total minus reserved.
-    pub available: Free,
+    pub available: FreeResources,
     /// Tasks that are meant to run.
     pub tasks: usize,
     /// The same by service. Never gone through, but asked of every node for every service that is placed.
@@ -56,12 +56,12 @@ impl NodeInfo {
     }
 
     /// The same, with those that are to move away.
-    pub(crate) fn at_most_of(&self, service: &str) -> usize {
+    pub(crate) fn tasks_including_leaving(&self, service: &str) -> usize {
         self.tasks_of(service) + self.leaving.get(service).copied().unwrap_or(0)
     }
 
     /// No longer counts a task that will go, whose resources are still in use.
-    pub(crate) fn leave(&mut self, task: &Task) {
+    pub(crate) fn mark_leaving(&mut self, task: &Task) {
         self.tasks = self.tasks.saturating_sub(1);
         if let Some(count) = self.by_service.get_mut(&task.service_id) {
             *count = count.saturating_sub(1);
@@ -70,9 +70,9 @@ impl NodeInfo {
     }
 
     /// Keeps the room of a task that has ended or is being stopped, for the next in its place.
-    pub(super) fn keep_room(&mut self, task: &Task) {
+    pub(super) fn reserve_for_successor(&mut self, task: &Task) {
         if task.state() > TaskState::Running {
-            self.available.take(task);
+            self.available.reserve(task);
             self.host_ports.extend(task.host_ports());
         }
         *self.leaving.entry(task.service_id.clone()).or_default() += 1;
@@ -83,7 +83,7 @@ impl NodeInfo {
         if task.state() > TaskState::Running {
             return;
         }
-        self.available.take(task);
+        self.available.reserve(task);
         self.host_ports.extend(task.host_ports());
         if task.is_wanted() && !task.is_leaving() {
             self.tasks += 1;
@@ -96,15 +96,15 @@ impl NodeInfo {
 
 /// All nodes, with the tasks that they have.
 #[derive(Debug, Default)]
-pub(crate) struct Survey {
+pub(crate) struct NodeInfoCache {
     nodes: BTreeMap<NodeId, NodeInfo>,
     /// Those at which something has changed; `None`: all.
     stale: Option<BTreeSet<NodeId>>,
 }
 
-impl Survey {
+impl NodeInfoCache {
     /// Marks the nodes that changed since the last call as stale.
-    pub(super) fn heed(&mut self, news: Option<News>) {
+    pub(super) fn apply_changes(&mut self, news: Option<ViewChanges>) {
         self.stale = self.stale.take().zip(news).map(|(mut stale, news)| {
             stale.extend(news.nodes);
             stale
@@ -112,23 +112,23 @@ impl Survey {
     }
 
     /// Marks these nodes as stale, because what was counted on them may not get committed.
-    pub(super) fn doubt(&mut self, nodes: BTreeSet<NodeId>) {
+    pub(super) fn invalidate(&mut self, nodes: BTreeSet<NodeId>) {
         if let Some(stale) = &mut self.stale {
             stale.extend(nodes);
         }
     }
 
     /// Recomputes the stale nodes from `view`. Changes to the result last until a node is marked stale again.
-    pub(super) fn of(&mut self, view: &View, now_ns: i64) -> &mut BTreeMap<NodeId, NodeInfo> {
+    pub(super) fn refresh(&mut self, view: &View, now_ns: i64) -> &mut BTreeMap<NodeId, NodeInfo> {
         match self.stale.replace(BTreeSet::new()) {
-            None => self.nodes = survey(view, now_ns),
+            None => self.nodes = collect_node_infos(view, now_ns),
             Some(mut stale) => {
                 // Failures are forgotten with time.
                 let failing = self.nodes.values().filter(|info| !info.failures.is_empty());
                 stale.extend(failing.map(|info| info.node.id.clone()));
                 for id in stale {
                     match view.nodes().get(&id) {
-                        Some(node) => self.nodes.insert(id, look(view, node, now_ns)),
+                        Some(node) => self.nodes.insert(id, compute_node_info(view, node, now_ns)),
                         None => self.nodes.remove(&id),
                     };
                 }
@@ -139,12 +139,12 @@ impl Survey {
 }
 
 /// All nodes by id, with the tasks that they have.
-pub(crate) fn survey(view: &View, now_ns: i64) -> BTreeMap<NodeId, NodeInfo> {
-    view.nodes().values().map(|node| (node.id.clone(), look(view, node, now_ns))).collect()
+pub(crate) fn collect_node_infos(view: &View, now_ns: i64) -> BTreeMap<NodeId, NodeInfo> {
+    view.nodes().values().map(|node| (node.id.clone(), compute_node_info(view, node, now_ns))).collect()
 }
 
-fn look(view: &View, node: &Arc<Node>, now_ns: i64) -> NodeInfo {
-    let available = node.resources().map(Free::all_of).unwrap_or_default();
+fn compute_node_info(view: &View, node: &Arc<Node>, now_ns: i64) -> NodeInfo {
+    let available = node.resources().map(FreeResources::from_total).unwrap_or_default();
     let mut info = NodeInfo {
         node: node.clone(),
         available,
@@ -160,8 +160,8 @@ fn look(view: &View, node: &Arc<Node>, now_ns: i64) -> NodeInfo {
             info.add(task);
         }
         // The orchestrator has yet to say whether another follows it.
-        if task.state() > TaskState::Running && task.is_wanted() && task.hands_room_on() {
-            info.keep_room(task);
+        if task.state() > TaskState::Running && task.is_wanted() && task.passes_on_reservation() {
+            info.reserve_for_successor(task);
         }
         let failed = matches!(task.state(), TaskState::Failed | TaskState::Rejected);
         if failed && task.applied_at_ns() > now_ns - FAILURE_WINDOW_NS {

@@ -6,54 +6,54 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Merits;
+use super::PlacementHints;
 use super::filters::Filter;
-use super::neighbours::Pull;
+use super::neighbours::AffinityPreference;
 use super::nodes::NodeInfo;
-use crate::model::constraints::descriptor;
-use crate::model::{Free, NodeId, Resources, ServiceId, Task};
+use crate::model::constraints::spread_value;
+use crate::model::{FreeResources, NodeId, Resources, ServiceId, Task};
 
 /// How good a node is, the best lowest: failing, tasks beyond what it is worth, fullness, tasks of the service, tasks.
 type Score = (bool, i64, Reverse<i64>, usize, usize);
 /// What decides between nodes of the same score, the best lowest: the image is missing there, how busy they are. **No task
 /// moves for it.**
-type Ease = (bool, u32);
+type TieBreaker = (bool, u32);
 /// Ties are broken by the id.
-type Candidate = (Score, Ease, NodeId);
+type Candidate = (Score, TieBreaker, NodeId);
 /// How badly a task is placed: the number of its service's tasks in each of its branches, and its node's score.
-pub(super) type Plight = (Vec<usize>, Score);
+pub(super) type Imbalance = (Vec<usize>, Score);
 
 /// How nodes are compared for one group of tasks.
-pub(super) struct Taste {
+pub(super) struct RankingPreferences {
     /// Weighted affinity and anti-affinity preferences.
-    pub pulls: Vec<Pull>,
+    pub pulls: Vec<AffinityPreference>,
     /// What is reserved, where tasks are packed by it.
     pub packed_by: Option<Resources>,
     /// What speaks for nodes that are equal otherwise.
-    pub merits: Merits,
+    pub merits: PlacementHints,
 }
 
 /// The nodes that may take a task of one group, best first.
-pub(super) struct Queue<'a> {
+pub(super) struct NodeQueue<'a> {
     task: &'a Task,
-    taste: Taste,
-    root: Branch,
+    taste: RankingPreferences,
+    root: SpreadBranch,
 }
 
 /// The nodes with the same values of the first preferences.
 #[derive(Default)]
-struct Branch {
+struct SpreadBranch {
     /// Tasks of the service on them.
     tasks: usize,
     /// By the next preference's value.
-    below: BTreeMap<String, Branch>,
+    below: BTreeMap<String, SpreadBranch>,
     /// Those below that have nodes in the queue, with their tasks.
     order: BTreeSet<(usize, String)>,
     /// Where there is no further preference.
     nodes: BTreeSet<Candidate>,
 }
 
-impl Branch {
+impl SpreadBranch {
     /// Whether a node with this score may be among the `most` best at the end of `path`.
     fn may_keep(&self, path: &[String], score: &Score, most: usize) -> bool {
         let end = path.iter().try_fold(self, |branch, value| branch.below.get(value));
@@ -88,14 +88,14 @@ impl Branch {
         self.nodes.first().or_else(|| self.below.get(&self.order.first()?.1)?.best())
     }
 
-    /// Takes [`Branch::best`] out.
-    fn take(&mut self) -> Option<Candidate> {
+    /// Takes [`SpreadBranch::best`] out.
+    fn pop_best(&mut self) -> Option<Candidate> {
         if let Some(node) = self.nodes.pop_first() {
             return Some(node);
         }
         let (tasks, value) = self.order.pop_first()?;
         let below = self.below.get_mut(&value)?;
-        let best = below.take();
+        let best = below.pop_best();
         if !below.is_empty() {
             self.order.insert((tasks, value));
         }
@@ -104,19 +104,19 @@ impl Branch {
 
     /// The best node of those that are better than one without one of its tasks: `path` leads to it, `own` is what it is
     /// worth then.
-    fn better(&self, path: &[String], own: &Candidate) -> Option<&Candidate> {
+    fn find_better_node(&self, path: &[String], own: &Candidate) -> Option<&Candidate> {
         let Some((value, rest)) = path.split_first() else {
             return self.nodes.iter().find(|(.., id)| *id != own.2).filter(|(score, ..)| *score < own.0);
         };
         let below = self.below.get(value)?;
         match self.order.iter().find(|(_, other)| other != value) {
             Some((tasks, other)) if tasks + 1 < below.tasks => self.below.get(other)?.best(),
-            _ => below.better(rest, own),
+            _ => below.find_better_node(rest, own),
         }
     }
 
     /// Tasks of the service in each branch on the way.
-    fn crowds(&self, path: &[String]) -> Vec<usize> {
+    fn task_counts_along(&self, path: &[String]) -> Vec<usize> {
         let mut branch = Some(self);
         let mut step = |value: &String| {
             branch = branch?.below.get(value);
@@ -126,21 +126,21 @@ impl Branch {
     }
 }
 
-impl<'a> Queue<'a> {
+impl<'a> NodeQueue<'a> {
     /// The nodes that `filter` lets pass now, for so many `tasks`: no more than that are taken from any branch, so only its best
     /// are kept.
     pub(super) fn new(
         task: &'a Task,
         nodes: &BTreeMap<NodeId, NodeInfo>,
         filter: &Filter,
-        taste: Taste,
+        taste: RankingPreferences,
         tasks: usize,
     ) -> Self {
-        let mut queue = Self { task, taste, root: Branch::default() };
+        let mut queue = Self { task, taste, root: SpreadBranch::default() };
         for info in nodes.values() {
-            let (path, own) = (queue.path(info), info.tasks_of(&task.service_id));
+            let (path, own) = (queue.spread_path(info), info.tasks_of(&task.service_id));
             let score = queue.score(info, own, 0);
-            let is_fit = queue.root.may_keep(&path, &score, tasks) && filter.refuse(info).is_none();
+            let is_fit = queue.root.may_keep(&path, &score, tasks) && filter.reject_reason(info).is_none();
             let candidate = is_fit.then(|| queue.with_score(info, score));
             queue.root.add(&path, own, candidate, tasks);
         }
@@ -148,9 +148,9 @@ impl<'a> Queue<'a> {
     }
 
     /// The node's value of each preference.
-    fn path(&self, info: &NodeInfo) -> Vec<String> {
+    fn spread_path(&self, info: &NodeInfo) -> Vec<String> {
         let levels = self.task.spec.placement.spread.iter();
-        levels.filter_map(|level| descriptor(&info.node, level).map(str::to_owned)).collect()
+        levels.filter_map(|level| spread_value(&info.node, level).map(str::to_owned)).collect()
     }
 
     /// The node as it would be without so many of its tasks of the group.
@@ -168,8 +168,14 @@ impl<'a> Queue<'a> {
         let pull: i64 = pulls.map(|pull| pull.weight).sum();
         match &self.taste.packed_by {
             Some(reserved) => {
-                let total = info.node.resources().map(Free::all_of).unwrap_or_default();
-                (faulty, pull.saturating_neg(), Reverse(info.available.taken_of(&total, reserved, fewer)), 0, 0)
+                let total = info.node.resources().map(FreeResources::from_total).unwrap_or_default();
+                (
+                    faulty,
+                    pull.saturating_neg(),
+                    Reverse(info.available.utilization_permille(&total, reserved, fewer)),
+                    0,
+                    0,
+                )
             }
             None => {
                 let worth = i64::try_from(tasks).unwrap_or(i64::MAX).saturating_sub(pull);
@@ -184,25 +190,25 @@ impl<'a> Queue<'a> {
         (score, ease, id.clone())
     }
 
-    /// The best node left; it is out of the queue until [`Queue::placed`].
+    /// The best node left; it is out of the queue until [`NodeQueue::record_placement`].
     pub(super) fn next<'n>(
         &mut self,
         nodes: &'n mut BTreeMap<NodeId, NodeInfo>,
         filter: &Filter,
     ) -> Option<&'n mut NodeInfo> {
         loop {
-            let (.., id) = self.root.take()?;
-            if nodes.get(&id).is_some_and(|info| filter.refuse(info).is_none()) {
+            let (.., id) = self.root.pop_best()?;
+            if nodes.get(&id).is_some_and(|info| filter.reject_reason(info).is_none()) {
                 return nodes.get_mut(&id);
             }
         }
     }
 
     /// Counts a task just placed on `info` and queues the node again.
-    pub(super) fn placed(&mut self, info: &NodeInfo) {
+    pub(super) fn record_placement(&mut self, info: &NodeInfo) {
         let candidate = self.candidate(info, 0);
         // It evicts no other candidate, since it may turn out to be full.
-        self.root.add(&self.path(info), 1, Some(candidate), usize::MAX);
+        self.root.add(&self.spread_path(info), 1, Some(candidate), usize::MAX);
     }
 
     /// Where a new task would go.
@@ -211,10 +217,10 @@ impl<'a> Queue<'a> {
     }
 
     /// Where one of the node's tasks would be better off, and how badly it stands now.
-    pub(super) fn better(&self, info: &NodeInfo) -> Option<(Plight, NodeId)> {
-        let path = self.path(info);
+    pub(super) fn find_better_node(&self, info: &NodeInfo) -> Option<(Imbalance, NodeId)> {
+        let path = self.spread_path(info);
         let own = self.candidate(info, 1);
-        let (.., to) = self.root.better(&path, &own)?;
-        Some(((self.root.crowds(&path), own.0), to.clone()))
+        let (.., to) = self.root.find_better_node(&path, &own)?;
+        Some(((self.root.task_counts_along(&path), own.0), to.clone()))
     }
 }

@@ -6,24 +6,25 @@ use std::collections::BTreeMap;
 
 use skep_common::human::binary_size;
 
-use super::filters::{Filter, Refusal};
+use super::filters::{Filter, RejectReason};
 use super::nodes::NodeInfo;
-use crate::model::{Kind, Node, NodeAvailability, Platform};
+use crate::model::{Node, NodeAvailability, Platform, ResourceKind};
 
 /// So many constraints are named.
-const NAMED_MAX: usize = 3;
+const LISTED_MAX: usize = 3;
 
 /// "no suitable node (…)": the most frequent reason first.
-pub(super) fn explain<'n>(filter: &Filter, nodes: impl IntoIterator<Item = &'n NodeInfo>) -> String {
-    let mut refused: BTreeMap<Refusal, Vec<&NodeInfo>> = BTreeMap::new();
+pub(super) fn explain_unschedulable<'n>(filter: &Filter, nodes: impl IntoIterator<Item = &'n NodeInfo>) -> String {
+    let mut refused: BTreeMap<RejectReason, Vec<&NodeInfo>> = BTreeMap::new();
     for info in nodes {
-        if let Some(refusal) = filter.refuse(info) {
+        if let Some(refusal) = filter.reject_reason(info) {
             refused.entry(refusal).or_default().push(info);
         }
     }
     let mut refused: Vec<_> = refused.into_iter().collect();
     refused.sort_by_key(|(refusal, nodes)| (Reverse(nodes.len()), *refusal));
-    let reasons: Vec<String> = refused.iter().map(|(refusal, nodes)| reason(filter, *refusal, nodes)).collect();
+    let reasons: Vec<String> =
+        refused.iter().map(|(refusal, nodes)| describe_reason(filter, *refusal, nodes)).collect();
     if reasons.is_empty() {
         "no suitable node".to_owned()
     } else {
@@ -32,7 +33,7 @@ pub(super) fn explain<'n>(filter: &Filter, nodes: impl IntoIterator<Item = &'n N
 }
 
 /// A reason without what changes with every task that comes or goes: the brackets within its brackets.
-pub(super) fn outline(reason: &str) -> String {
+pub(super) fn strip_details(reason: &str) -> String {
     let mut depth = 0_i32;
     let is_outside = |c: &char| {
         let before = depth;
@@ -42,47 +43,47 @@ pub(super) fn outline(reason: &str) -> String {
     reason.chars().filter(is_outside).collect()
 }
 
-fn reason(filter: &Filter, refusal: Refusal, nodes: &[&NodeInfo]) -> String {
+fn describe_reason(filter: &Filter, refusal: RejectReason, nodes: &[&NodeInfo]) -> String {
     let on = if nodes.len() == 1 { "1 node".to_owned() } else { format!("{} nodes", nodes.len()) };
     match refusal {
-        Refusal::NotReady => {
-            let states = counted(nodes.iter().map(|info| state(&info.node)));
+        RejectReason::NotReady => {
+            let states = count_by_frequency(nodes.iter().map(|info| unavailability_label(&info.node)));
             let states: Vec<String> = states.into_iter().map(|(state, count)| format!("{count} {state}")).collect();
             format!("{on} not available for new tasks ({})", states.join(", "))
         }
-        Refusal::Resources => format!("insufficient resources on {on} ({})", shortages(filter, nodes)),
-        Refusal::Constraint => {
-            let unmet = counted(nodes.iter().flat_map(|info| filter.unmet(info)));
-            let unmet = unmet.into_iter().take(NAMED_MAX).map(|(text, count)| format!("{text} on {count}"));
+        RejectReason::Resources => format!("insufficient resources on {on} ({})", describe_shortages(filter, nodes)),
+        RejectReason::Constraint => {
+            let unmet = count_by_frequency(nodes.iter().flat_map(|info| filter.unmet_constraints(info)));
+            let unmet = unmet.into_iter().take(LISTED_MAX).map(|(text, count)| format!("{text} on {count}"));
             format!("scheduling constraints not satisfied on {on} ({})", unmet.collect::<Vec<_>>().join(", "))
         }
-        Refusal::Device => {
-            let missing = counted(nodes.iter().flat_map(|info| filter.missing(info)));
-            let missing = missing.into_iter().take(NAMED_MAX).map(|(name, count)| format!("{name} on {count}"));
+        RejectReason::Device => {
+            let missing = count_by_frequency(nodes.iter().flat_map(|info| filter.missing_devices(info)));
+            let missing = missing.into_iter().take(LISTED_MAX).map(|(name, count)| format!("{name} on {count}"));
             format!("devices missing on {on} ({})", missing.collect::<Vec<_>>().join(", "))
         }
-        Refusal::Platform => {
+        RejectReason::Platform => {
             let name = |platform: &Platform| format!("{}/{}", platform.os, platform.architecture);
             let platforms: Vec<String> = filter.platforms.iter().map(name).collect();
             format!("unsupported platform on {on} (the image is for {})", platforms.join(", "))
         }
-        Refusal::Release => {
-            let unknown = counted(nodes.iter().filter_map(|info| filter.unknown(info)));
+        RejectReason::Release => {
+            let unknown = count_by_frequency(nodes.iter().filter_map(|info| filter.unsupported_feature(info)));
             let unknown: Vec<&str> = unknown.into_iter().map(|(part, _)| part).collect();
             format!("outdated release of skep on {on} (without {})", unknown.join(", "))
         }
-        Refusal::HostPort => {
+        RejectReason::HostPort => {
             let is_taken = |port| nodes.iter().any(|info| info.host_ports.contains(port));
             let taken = filter.host_ports.iter().filter(|port| is_taken(*port));
             let taken: Vec<String> = taken.map(|(_, port)| port.to_string()).collect();
             format!("host-mode port already in use on {on} ({})", taken.join(", "))
         }
-        Refusal::MaxReplicas => format!("max replicas per node limit exceed ({} on {on})", filter.max_replicas),
+        RejectReason::MaxReplicas => format!("max replicas per node limit exceed ({} on {on})", filter.max_replicas),
     }
 }
 
 /// How often each comes, the most frequent first.
-fn counted<'a>(texts: impl Iterator<Item = &'a str>) -> Vec<(&'a str, usize)> {
+fn count_by_frequency<'a>(texts: impl Iterator<Item = &'a str>) -> Vec<(&'a str, usize)> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     texts.for_each(|text| *counts.entry(text).or_default() += 1);
     let mut counts: Vec<_> = counts.into_iter().collect();
@@ -90,7 +91,7 @@ fn counted<'a>(texts: impl Iterator<Item = &'a str>) -> Vec<(&'a str, usize)> {
     counts
 }
 
-fn state(node: &Node) -> &'static str {
+fn unavailability_label(node: &Node) -> &'static str {
     match node.spec.availability {
         _ if node.is_down() => "down",
         NodeAvailability::Drain => "drained",
@@ -101,10 +102,10 @@ fn state(node: &Node) -> &'static str {
 }
 
 /// Of each kind that is short, what is needed and which node has most of it.
-fn shortages(filter: &Filter, nodes: &[&NodeInfo]) -> String {
-    let mut most: BTreeMap<Kind, (i64, i64, &NodeInfo)> = BTreeMap::new();
+fn describe_shortages(filter: &Filter, nodes: &[&NodeInfo]) -> String {
+    let mut most: BTreeMap<ResourceKind, (i64, i64, &NodeInfo)> = BTreeMap::new();
     for info in nodes {
-        for (kind, needed) in info.available.short_of(&filter.reserved) {
+        for (kind, needed) in info.available.shortages(&filter.reserved) {
             let free = info.available.amount(&kind);
             let best = most.entry(kind).or_insert((needed, free, info));
             if free > best.1 {
@@ -114,26 +115,26 @@ fn shortages(filter: &Filter, nodes: &[&NodeInfo]) -> String {
     }
     let told = most.into_iter().map(|(kind, (needed, free, info))| {
         let node = if info.node.hostname().is_empty() { &*info.node.id } else { info.node.hostname() };
-        let (needed, free) = (amount(&kind, needed), amount(&kind, free.max(0)));
-        format!("{}: needs {needed}, most free {free} on {node}", name(&kind))
+        let (needed, free) = (format_amount(&kind, needed), format_amount(&kind, free.max(0)));
+        format!("{}: needs {needed}, most free {free} on {node}", resource_name(&kind))
     });
     told.collect::<Vec<_>>().join("; ")
 }
 
-fn name(kind: &Kind) -> &str {
+fn resource_name(kind: &ResourceKind) -> &str {
     match kind {
-        Kind::Cpus => "CPUs",
-        Kind::Memory => "memory",
-        Kind::Generic(name) => name,
+        ResourceKind::Cpus => "CPUs",
+        ResourceKind::Memory => "memory",
+        ResourceKind::Generic(name) => name,
     }
 }
 
-fn amount(kind: &Kind, amount: i64) -> String {
+fn format_amount(kind: &ResourceKind, amount: i64) -> String {
     #[allow(clippy::cast_precision_loss)]
     match kind {
-        Kind::Cpus => (amount as f64 / 1e9).to_string(),
-        Kind::Memory => binary_size(amount as f64),
-        Kind::Generic(_) => amount.to_string(),
+        ResourceKind::Cpus => (amount as f64 / 1e9).to_string(),
+        ResourceKind::Memory => binary_size(amount as f64),
+        ResourceKind::Generic(_) => amount.to_string(),
     }
 }
 
@@ -144,6 +145,6 @@ mod tests {
     #[test]
     fn an_outline_has_no_details() {
         let reason = "no suitable node (constraints on 2 nodes (zone in (a, b) on 2); 1 node down)";
-        assert_eq!(outline(reason), "no suitable node (constraints on 2 nodes ; 1 node down)");
+        assert_eq!(strip_details(reason), "no suitable node (constraints on 2 nodes ; 1 node down)");
     }
 }

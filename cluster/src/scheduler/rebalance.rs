@@ -11,22 +11,22 @@ use std::sync::Arc;
 use skep_common::duration::SECOND_NS;
 
 use super::filters::Filter;
-use super::neighbours::Demands;
-use super::nodes::{NodeInfo, survey};
-use super::rank::Queue;
-use super::{Merits, taste};
-use crate::model::{MONITOR_DEFAULT_NS, Mode, NodeId, Phase, Place, Rebalance, Service, Task};
-use crate::reconciler::{Brain, Decision, IdSource};
+use super::neighbours::AffinityRules;
+use super::nodes::{NodeInfo, collect_node_infos};
+use super::rank::NodeQueue;
+use super::{PlacementHints, ranking_preferences};
+use crate::model::{MONITOR_DEFAULT_NS, Mode, NodeId, Phase, Rebalance, Service, Task, TaskSlot};
+use crate::reconciler::{Decision, IdSource, Reconciler};
 use crate::store::{ServiceGroup, TRANSACTION_ACTIONS_MAX, View, update};
 
 /// Interval between automatic rebalances of a service.
-const PAUSE_NS: i64 = 300 * SECOND_NS;
+const REBALANCE_INTERVAL_NS: i64 = 300 * SECOND_NS;
 
 /// The reconciler that moves running tasks.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Rebalancer;
 
-impl Brain for Rebalancer {
+impl Reconciler for Rebalancer {
     fn name(&self) -> &'static str {
         "rebalancer"
     }
@@ -35,15 +35,15 @@ impl Brain for Rebalancer {
         let mut decision = Decision::default();
         let mut nodes = None;
         for service in view.services_in(&ServiceGroup::Rebalanced).filter(|service| !service.pending_delete) {
-            if let Some(last) = service.rebalance.and_then(|last| brought_back(last, now_ns)) {
+            if let Some(last) = service.rebalance.and_then(|last| clamp_to_now(last, now_ns)) {
                 decision.change(update(Service { rebalance: Some(last), ..Service::clone(service) }));
                 continue;
             }
-            let Some(request) = request(service, now_ns, &mut decision) else { continue };
+            let Some(request) = current_request(service, now_ns, &mut decision) else { continue };
             match service.phase() {
                 Phase::Idle => {
-                    let nodes = nodes.get_or_insert_with(|| survey(view, now_ns));
-                    step(view, service, request, nodes, now_ns, &mut decision);
+                    let nodes = nodes.get_or_insert_with(|| collect_node_infos(view, now_ns));
+                    advance_rebalance(view, service, request, nodes, now_ns, &mut decision);
                 }
                 // End the request, or its client would wait until a user resolves the paused update.
                 Phase::Paused if service.rebalance == Some(request) => {
@@ -60,14 +60,14 @@ impl Brain for Rebalancer {
 
 /// The request with future timestamps clamped to `now_ns`; `None` if it has none. Tasks moved for a request dated in
 /// the future would look older than it, and would not be monitored.
-fn brought_back(last: Rebalance, now_ns: i64) -> Option<Rebalance> {
+fn clamp_to_now(last: Rebalance, now_ns: i64) -> Option<Rebalance> {
     let (requested_at_ns, completed_at_ns) = (last.requested_at_ns.min(now_ns), last.completed_at_ns.min(now_ns));
     let now = Rebalance { requested_at_ns, completed_at_ns, ..last };
     (now != last).then_some(now)
 }
 
 /// What is asked of a service now.
-fn request(service: &Service, now_ns: i64, decision: &mut Decision) -> Option<Rebalance> {
+fn current_request(service: &Service, now_ns: i64, decision: &mut Decision) -> Option<Rebalance> {
     let last = service.rebalance.unwrap_or_default();
     if last.requested_at_ns > last.completed_at_ns {
         return Some(last);
@@ -75,7 +75,7 @@ fn request(service: &Service, now_ns: i64, decision: &mut Decision) -> Option<Re
     if !service.spec.rebalance || !may_move(service) {
         return None;
     }
-    let due = last.completed_at_ns.saturating_add(PAUSE_NS);
+    let due = last.completed_at_ns.saturating_add(REBALANCE_INTERVAL_NS);
     if now_ns < due {
         decision.wake(due);
         return None;
@@ -89,7 +89,7 @@ fn may_move(service: &Service) -> bool {
 }
 
 /// Until when those tasks are watched that have just come, or come back after a failure; nanoseconds since the epoch.
-fn watched(view: &View, service: &Service, request: &Rebalance, now_ns: i64) -> Vec<i64> {
+fn monitor_deadlines(view: &View, service: &Service, request: &Rebalance, now_ns: i64) -> Vec<i64> {
     let monitor = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
     let is_new = |task: &Task| task.meta.created_at_ns >= request.requested_at_ns || task.failures > 0;
     let tasks = view.tasks_of_service(&service.id).filter(|task| task.is_up() && is_new(task));
@@ -98,7 +98,7 @@ fn watched(view: &View, service: &Service, request: &Rebalance, now_ns: i64) -> 
 }
 
 /// Begins as many moves as may go on at the same time, or says that there is none left.
-fn step(
+fn advance_rebalance(
     view: &View,
     service: &Service,
     request: Rebalance,
@@ -106,13 +106,13 @@ fn step(
     now_ns: i64,
     decision: &mut Decision,
 ) {
-    let (mut staying, moving) = sorted(view, service, &request);
+    let (mut staying, moving) = partition_tasks(view, service, &request);
     for task in moving.iter().filter(|(_, has_arrived)| !has_arrived) {
-        arrive(nodes, task.0);
+        count_at_destination(nodes, task.0);
     }
-    let mut watched = watched(view, service, &request, now_ns);
+    let mut watched = monitor_deadlines(view, service, &request, now_ns);
     let tasks = view.tasks_of_service(&service.id).map(AsRef::as_ref);
-    if !may_move(service) || Task::ends_moves(tasks, request.requested_at_ns) {
+    if !may_move(service) || Task::should_stop_rebalance(tasks, request.requested_at_ns) {
         staying.clear();
         watched.clear();
     }
@@ -120,12 +120,12 @@ fn step(
     let mut marked = Vec::new();
     let limit = usize::try_from(request.parallelism).unwrap_or(usize::MAX).clamp(1, TRANSACTION_ACTIONS_MAX - 1);
     while moving.len() + watched.len() + marked.len() < limit {
-        let Some((task, to)) = worst(view, service, &mut staying, nodes) else { break };
+        let Some((task, to)) = take_worst_placed(view, service, &mut staying, nodes) else { break };
         let marked_task = Task { preferred_node: to, ..task.clone() };
         if let Some(info) = nodes.get_mut(&task.node_id) {
-            info.leave(task);
+            info.mark_leaving(task);
         }
-        arrive(nodes, &marked_task);
+        count_at_destination(nodes, &marked_task);
         marked.push(marked_task);
     }
     let is_over = moving.is_empty() && watched.is_empty() && marked.is_empty();
@@ -151,10 +151,10 @@ fn step(
 type ByNode<'a> = BTreeMap<&'a NodeId, Vec<&'a Task>>;
 
 /// The tasks that may still move, and those that do, each with whether the one that takes its place has its node.
-fn sorted<'a>(view: &'a View, service: &Service, request: &Rebalance) -> (ByNode<'a>, Vec<(&'a Task, bool)>) {
-    let mut places: BTreeMap<Place, Vec<&Task>> = BTreeMap::new();
+fn partition_tasks<'a>(view: &'a View, service: &Service, request: &Rebalance) -> (ByNode<'a>, Vec<(&'a Task, bool)>) {
+    let mut places: BTreeMap<TaskSlot, Vec<&Task>> = BTreeMap::new();
     for task in view.tasks_of_service(&service.id).filter(|task| task.is_wanted()) {
-        places.entry(task.place()).or_default().push(task);
+        places.entry(task.task_slot()).or_default().push(task);
     }
     let mut staying = ByNode::new();
     let mut moving = Vec::new();
@@ -174,14 +174,14 @@ fn sorted<'a>(view: &'a View, service: &Service, request: &Rebalance) -> (ByNode
 }
 
 /// Counts a task where it will be.
-fn arrive(nodes: &mut BTreeMap<NodeId, NodeInfo>, task: &Task) {
+fn count_at_destination(nodes: &mut BTreeMap<NodeId, NodeInfo>, task: &Task) {
     if let Some(info) = nodes.get_mut(&task.preferred_node) {
         info.add(&Task { node_id: task.preferred_node.clone(), ..task.clone() });
     }
 }
 
 /// The task that stands worst, taken out of those that stay, and the node where it would be better off.
-fn worst<'a>(
+fn take_worst_placed<'a>(
     view: &View,
     service: &Service,
     staying: &mut ByNode<'a>,
@@ -190,18 +190,24 @@ fn worst<'a>(
     let first = *staying.values().flatten().next()?;
     // As a new one would be.
     let model = Task { spec: service.spec.task.clone(), spec_version: service.spec_version, ..first.clone() };
-    let demands = Demands::new(view);
+    let demands = AffinityRules::new(view);
     let filter = Filter::new(&model, &demands);
-    let queue = Queue::new(&model, nodes, &filter, taste(&demands, &model, Merits::default()), nodes.len());
+    let queue = NodeQueue::new(
+        &model,
+        nodes,
+        &filter,
+        ranking_preferences(&demands, &model, PlacementHints::default()),
+        nodes.len(),
+    );
     let followers = demands.followers(service);
     let unhappy = staying.keys().filter_map(|from| {
         let info = nodes.get(*from)?;
         // Moving it would strand the services with affinity to it, and it would move away again once they had followed.
         let is_held = info.tasks_of(&service.id) == 1 && info.has_any_of(&followers);
-        let (plight, to) = queue.better(info).filter(|_| !is_held)?;
+        let (plight, to) = queue.find_better_node(info).filter(|_| !is_held)?;
         Some((plight, *from, to))
     });
-    let estranged = staying.keys().find(|from| nodes.get(**from).is_some_and(|info| filter.is_estranged(info)));
+    let estranged = staying.keys().find(|from| nodes.get(**from).is_some_and(|info| filter.violates_affinity(info)));
     let (from, to) = estranged.copied().zip(queue.best()).or_else(|| unhappy.max().map(|(_, from, to)| (from, to)))?;
     let tasks = staying.get_mut(from)?;
     let task = tasks.pop()?;

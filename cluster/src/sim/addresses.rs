@@ -6,7 +6,7 @@ use crate::allocator::Allocator;
 use crate::env::Chance;
 use crate::model::{Cluster, IpamConfig, Network, NodeAvailability, TaskState, UpdateConfig, UpdateOrder};
 use crate::orchestrator::{Orchestrator, Reaper};
-use crate::reconciler::Brain;
+use crate::reconciler::Reconciler;
 use crate::store::update;
 
 /// A network of six hosts, the first of which is its gateway.
@@ -127,7 +127,7 @@ fn who_waits_for_a_full_subnet_takes_no_address_from_a_task_that_is_replaced() {
     let early = Allocator::default().decide(&world.view, world.now_ns(), &mut String::new);
     assert!(early.changes.is_empty(), "before the orchestrator has made the next task: {:?}", early.changes);
     // The reaper may well be quicker than the allocator.
-    for brain in [&mut Orchestrator::default() as &mut dyn Brain, &mut Reaper::default()] {
+    for brain in [&mut Orchestrator::default() as &mut dyn Reconciler, &mut Reaper::default()] {
         let decision = brain.decide(&world.view, world.now_ns(), &mut || "successor".to_owned());
         decision.changes.into_iter().for_each(|unit| world.commit(unit));
     }
@@ -168,7 +168,7 @@ fn a_node_that_is_not_on_a_full_subnet_holds_up_no_restart() {
         world.commit(failed);
         // The scheduler may well be the slowest. With its last task, the node's balancer goes.
         for _ in 0..3 {
-            for brain in [&mut Allocator::default() as &mut dyn Brain, &mut Orchestrator::default()] {
+            for brain in [&mut Allocator::default() as &mut dyn Reconciler, &mut Orchestrator::default()] {
                 let decision = brain.decide(&world.view, world.now_ns(), &mut || world.chance.id());
                 decision.changes.into_iter().for_each(|unit| world.commit(unit));
             }

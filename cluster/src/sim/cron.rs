@@ -6,7 +6,7 @@ use crate::model::{
     ServiceSpec, Task, TaskState,
 };
 use crate::orchestrator::Orchestrator;
-use crate::reconciler::Brain;
+use crate::reconciler::Reconciler;
 
 const MINUTE: i64 = 60 * SECOND;
 

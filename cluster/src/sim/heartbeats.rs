@@ -17,7 +17,7 @@ use super::managers::VirtualClock;
 use crate::api::dispatcher_server::Dispatcher as Service;
 use crate::api::{AssignmentsRequest, HeartbeatRequest, NodeRole, SessionRequest, StoreAction};
 use crate::dispatcher::Dispatcher;
-use crate::env::{Clock, Surroundings, SystemChance};
+use crate::env::{AgentEnv, Clock, SystemRng};
 use crate::model::{NetworkReport, Node, NodeState, Task, TaskState, TaskStatus};
 use crate::store::{LEVEL, MemoryStore, ProposeError, Store, View, create, update};
 use crate::timing::Timing;
@@ -79,7 +79,7 @@ fn name(number: usize) -> String {
 
 /// That of a manager that leads from now on.
 fn dispatcher(store: &Arc<Hampered>, stop: &CancellationToken) -> Dispatcher {
-    let surroundings = Surroundings::simulated(Arc::new(store.clock.clone()), Arc::new(SystemChance));
+    let surroundings = AgentEnv::simulated(Arc::new(store.clock.clone()), Arc::new(SystemRng));
     Dispatcher::new(store.clone(), Timing::default(), surroundings, stop.clone())
 }
 
@@ -124,7 +124,7 @@ async fn no_node_is_down_for_a_leader_that_could_not_be_called() {
     let store = Hampered::new(&VirtualClock::new(), 1).await;
     let was_closed = AtomicBool::new(true);
     let excuse = move || std::future::ready(was_closed.swap(false, Ordering::Relaxed)).boxed();
-    let dispatcher = dispatcher(&store, &CancellationToken::new()).with_excuse(Box::new(excuse));
+    let dispatcher = dispatcher(&store, &CancellationToken::new()).with_unreachability_check(Box::new(excuse));
     let silent = async {
         let _session = register(&dispatcher, 0).await;
         for is_down in [false, true] {
@@ -175,7 +175,7 @@ async fn a_node_takes_no_tasks_while_it_says_that_it_cannot_write() {
 async fn a_full_disk_ends_no_session() {
     with_one_node(async |store, dispatcher| {
         let (session, _stream) = register(dispatcher, 0).await;
-        let is_known = || store.view().nodes()["node0"].lacks("net");
+        let is_known = || store.view().nodes()["node0"].has_network_failure("net");
         store.is_full.store(true, Ordering::Relaxed);
         dispatcher.heartbeat(lacking(&session)).await.unwrap();
         assert!(!is_known());
@@ -192,13 +192,13 @@ async fn nodes_register_again_once_every_manager_knows_what_they_tell() {
         store.level.store(0, Ordering::Relaxed);
         let (session, _stream) = register(dispatcher, 0).await;
         dispatcher.heartbeat(lacking(&session)).await.unwrap();
-        assert!(!store.view().nodes()["node0"].lacks("net"));
+        assert!(!store.view().nodes()["node0"].has_network_failure("net"));
         store.level.store(LEVEL, Ordering::Relaxed);
         let refused = dispatcher.heartbeat(lacking(&session)).await.unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition);
         let (session, _stream) = register(dispatcher, 0).await;
         dispatcher.heartbeat(lacking(&session)).await.unwrap();
-        assert!(store.view().nodes()["node0"].lacks("net"));
+        assert!(store.view().nodes()["node0"].has_network_failure("net"));
     })
     .await;
 }

@@ -12,12 +12,12 @@ use super::world::act;
 use super::{Machine, SECOND, World, on_network, replicated};
 use crate::api::control_server::Control;
 use crate::api::{CreateNetworkRequest, SplicedAssignments};
-use crate::dispatcher::assignments::Sent;
+use crate::dispatcher::assignments::SentAssignments;
 use crate::dispatcher::status::Reports;
-use crate::dispatcher::tables::{Concerned, Directory};
+use crate::dispatcher::tables::{AffectedNodes, Directory};
 use crate::env::Chance;
 use crate::model::{Annotations, NetworkSpec, NodeId, TaskId, TaskState, TaskStatus};
-use crate::store::{Changed, Packed, Store, TRANSACTION_ACTIONS_MAX, View, packed};
+use crate::store::{ChangedObjects, Store, TRANSACTION_ACTIONS_MAX, TransactionBatch, View, batch_units};
 
 /// The world.
 pub struct Large {
@@ -26,7 +26,7 @@ pub struct Large {
     reports: Reports,
     directory: Directory,
     /// By node that is in touch: what it has been sent.
-    sent: BTreeMap<NodeId, Sent>,
+    sent: BTreeMap<NodeId, SentAssignments>,
     /// What was sent since somebody looked.
     traffic: Traffic,
     /// The nodes have acted on this.
@@ -100,7 +100,7 @@ impl Large {
             world.view = world.store.view();
             let chance = world.chance.clone();
             let decision = brain.decide(&world.view, world.now_ns(), &mut || chance.id());
-            for Packed { actions, .. } in packed(decision.changes, TRANSACTION_ACTIONS_MAX) {
+            for TransactionBatch { actions, .. } in batch_units(decision.changes, TRANSACTION_ACTIONS_MAX) {
                 world.commit(actions);
             }
         }
@@ -111,7 +111,7 @@ impl Large {
     fn nodes_act(&mut self) {
         let view = self.world.store.view();
         let before = std::mem::replace(&mut self.acted_on, view.clone());
-        let changed = view.changed_since(before.version()).unwrap_or_else(|| Changed::all(&view));
+        let changed = view.changed_since(before.version()).unwrap_or_else(|| ChangedObjects::all(&view));
         let node = |id: &TaskId| view.tasks().get(id).or(before.tasks().get(id)).map(|task| task.node_id.clone());
         let touched = changed.tasks.into_iter().filter_map(|id| Some((node(&id)?, id)));
         let now_ns = self.world.now_ns();
@@ -157,8 +157,8 @@ impl Large {
     fn tell(&mut self) {
         let view = self.world.store.view();
         let nodes: Vec<NodeId> = match self.directory.advance(view.clone()) {
-            Concerned::All => view.nodes().keys().cloned().collect(),
-            Concerned::Nodes(nodes) => nodes.into_iter().collect(),
+            AffectedNodes::All => view.nodes().keys().cloned().collect(),
+            AffectedNodes::Nodes(nodes) => nodes.into_iter().collect(),
         };
         let tables = self.directory.tables();
         let is_in_touch =
@@ -278,7 +278,7 @@ mod tests {
         large.world.set_fate("web:1", Fate::FailsToStart);
         large.world.update_service("a", scale(55)).unwrap();
         for round in 0..15 {
-            let walks = View::walks_of(|| large.lead());
+            let walks = View::count_task_scans(|| large.lead());
             assert!(walks < 50, "{walks} in round {round}");
             large.nodes_act();
             large.world.pass(10 * SECOND);

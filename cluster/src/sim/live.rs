@@ -23,24 +23,24 @@ use crate::api::dispatcher_server::DispatcherServer;
 use crate::api::log_broker_server::LogBrokerServer;
 use crate::api::*;
 use crate::dispatcher::Dispatcher;
-use crate::env::Surroundings;
+use crate::env::AgentEnv;
 use crate::leader::run_leader;
-use crate::logs::{LogBroker, NODE_DEPTH, Said};
+use crate::logs::{LogBroker, LogOutput, NODE_DEPTH};
 use crate::model::{
     Annotations, Cluster, ClusterSpec, LogOptions, Network, NetworkSpec, Node, NodeId, Service, ServiceSpec, Task,
     TaskId, TaskLine,
 };
-use crate::scheduler::Merits;
-use crate::store::{MemoryStore, Store, Turn, View, create, remove, update};
+use crate::scheduler::PlacementHints;
+use crate::store::{AllocationLock, MemoryStore, Store, View, create, remove, update};
 use crate::timing::Timing;
-use crate::transport::{Caller, Lane, Managers, Peers};
-use crate::usage::Looks;
+use crate::transport::{Caller, ConnectionKind, Managers, Peers};
+use crate::usage::UsageHub;
 
 /// A leader on a port of its own. Plain text: who calls stands in the user agent instead of a certificate.
 pub(super) struct Leader {
     addr: SocketAddr,
     pub(super) logs: LogBroker,
-    looks: Looks,
+    looks: UsageHub,
     stop: CancellationToken,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -48,8 +48,9 @@ pub(super) struct Leader {
 impl Leader {
     async fn start(store: Arc<MemoryStore>) -> Self {
         let stop = CancellationToken::new();
-        let dispatcher = Dispatcher::new(store.clone(), Timing::default(), Surroundings::system(), stop.clone());
-        let (looks, logs) = (dispatcher.looks(), LogBroker::new(store.clone(), Surroundings::system(), stop.clone()));
+        let dispatcher = Dispatcher::new(store.clone(), Timing::default(), AgentEnv::system(), stop.clone());
+        let (looks, logs) =
+            (dispatcher.usage_watchers(), LogBroker::new(store.clone(), AgentEnv::system(), stop.clone()));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         let identify = |mut request: Request<()>| {
@@ -64,9 +65,9 @@ impl Leader {
             .add_service(DispatcherServer::with_interceptor(dispatcher.clone(), identify))
             .add_service(LogBrokerServer::with_interceptor(logs.clone(), identify));
         let serving = stop.clone();
-        let hearsay = Arc::new(|_: &str| Merits::default());
+        let hearsay = Arc::new(|_: &str| PlacementHints::default());
         let brains =
-            run_leader(store, Turn::default(), hearsay, Timing::default(), Surroundings::system(), stop.clone());
+            run_leader(store, AllocationLock::default(), hearsay, Timing::default(), AgentEnv::system(), stop.clone());
         let tasks = vec![
             tokio::spawn(async move {
                 let served = server.serve_with_incoming(TcpListenerStream::new(listener));
@@ -97,7 +98,7 @@ pub(super) struct Link {
 
 #[async_trait]
 impl ManagerLink for Link {
-    async fn channel(&self, _: Lane) -> Result<Channel, ConnectError> {
+    async fn channel(&self, _: ConnectionKind) -> Result<Channel, ConnectError> {
         let addr = *self.addr.borrow();
         let endpoint = Endpoint::from_shared(format!("http://{addr}")).unwrap();
         let channel = endpoint.user_agent(self.node_id.clone()).unwrap().connect().await;
@@ -183,7 +184,7 @@ impl Swarm {
             authority: watch::Sender::default(),
             drain: Duration::from_millis(1),
             timing: Timing::default(),
-            surroundings: Surroundings::system(),
+            surroundings: AgentEnv::system(),
         });
         let running = tokio::spawn(agent.run(stop.clone()));
         self.agents.insert(id.into(), (stop, running));
@@ -409,7 +410,7 @@ async fn a_node_sees_and_reports_its_own_tasks_only() {
     let foreign = view.tasks_of_node("node0").next().unwrap().id.clone();
     let leader = swarm.leader.as_ref().unwrap();
     let link = Link { node_id: "node1".into(), addr: watch::Sender::new(leader.addr).subscribe() };
-    let mut client = DispatcherClient::new(link.channel(Lane::Calls).await.unwrap());
+    let mut client = DispatcherClient::new(link.channel(ConnectionKind::Calls).await.unwrap());
     let mut session = client.session(SessionRequest::default()).await.unwrap().into_inner();
     let session_id = session.message().await.unwrap().unwrap().session_id;
     let request = AssignmentsRequest { session_id: session_id.clone() };
@@ -427,7 +428,7 @@ async fn a_node_sees_and_reports_its_own_tasks_only() {
     let other = client.heartbeat(guessed).await.unwrap_err();
     assert_eq!(other.code(), Code::FailedPrecondition);
     let stranger = Link { node_id: "nobody".into(), addr: watch::Sender::new(leader.addr).subscribe() };
-    let mut client = DispatcherClient::new(stranger.channel(Lane::Calls).await.unwrap());
+    let mut client = DispatcherClient::new(stranger.channel(ConnectionKind::Calls).await.unwrap());
     assert_eq!(client.session(SessionRequest::default()).await.unwrap_err().code(), Code::NotFound);
 }
 
@@ -436,14 +437,14 @@ async fn a_manager_that_a_node_would_rather_use_has_to_reach_the_leader_first() 
     let swarm = Swarm::patient().await;
     swarm.store.propose(vec![create(Node { id: "node".into(), ..Node::default() })]).await.unwrap();
     let link = Link { node_id: "node".into(), addr: swarm.addr.subscribe() };
-    let mut client = DispatcherClient::new(link.channel(Lane::Calls).await.unwrap());
+    let mut client = DispatcherClient::new(link.channel(ConnectionKind::Calls).await.unwrap());
     let mut session = client.session(SessionRequest::default()).await.unwrap().into_inner();
     let session = session.message().await.unwrap().unwrap().session_id;
-    let peers = Peers::over(|addr| {
+    let peers = Peers::with_connector(|addr| {
         let endpoint = Endpoint::from_shared(format!("http://{addr}")).unwrap();
         Ok(endpoint.user_agent("node").unwrap().connect_lazy())
     });
-    let (good, clock) = (swarm.addr.borrow().to_string(), Surroundings::system().clock);
+    let (good, clock) = (swarm.addr.borrow().to_string(), AgentEnv::system().clock);
     let peers = Arc::new(peers);
     let goes_over = async |session: &str| {
         // Each name has an order of its own: in half of them the leader comes first.
@@ -453,8 +454,8 @@ async fn a_manager_that_a_node_would_rather_use_has_to_reach_the_leader_first() 
             let known = vec![used.clone()];
             let managers = Managers::new(peers.clone(), &name, known, Timing::default(), clock.clone());
             managers.set(vec![used, good]);
-            if managers.returns_to_first(session).await {
-                return !managers.returns_to_first(session).await;
+            if managers.try_return_to_preferred(session).await {
+                return !managers.try_return_to_preferred(session).await;
             }
         }
         false
@@ -468,7 +469,7 @@ async fn a_node_that_registers_without_end_is_slowed_down() {
     let node = Node { id: "eager".into(), ..Node::default() };
     swarm.store.propose(vec![create(node)]).await.unwrap();
     let link = Link { node_id: "eager".into(), addr: swarm.addr.subscribe() };
-    let mut client = DispatcherClient::new(link.channel(Lane::Calls).await.unwrap());
+    let mut client = DispatcherClient::new(link.channel(ConnectionKind::Calls).await.unwrap());
     for _ in 0..3 {
         client.session(SessionRequest::default()).await.unwrap();
     }
@@ -488,7 +489,7 @@ async fn a_data_path_that_no_node_could_use_is_refused() {
     let node = Node { id: "odd".into(), ..Node::default() };
     swarm.store.propose(vec![create(node)]).await.unwrap();
     let link = Link { node_id: "odd".into(), addr: swarm.addr.subscribe() };
-    let mut client = DispatcherClient::new(link.channel(Lane::Calls).await.unwrap());
+    let mut client = DispatcherClient::new(link.channel(ConnectionKind::Calls).await.unwrap());
     for bad in ["fd00::1", "0.0.0.0", "224.0.0.1", "255.255.255.255", "10.0.0.1:2377", "somewhere"] {
         let request = SessionRequest { data_path_addr: bad.into(), ..SessionRequest::default() };
         let refused = client.session(request).await.unwrap_err();
@@ -505,7 +506,7 @@ async fn two_nodes_with_one_address_are_not_let_in_while_the_first_answers() {
     for id in ["first", "second"] {
         swarm.store.propose(vec![create(Node { id: id.into(), ..Node::default() })]).await.unwrap();
         let link = Link { node_id: id.into(), addr: swarm.addr.subscribe() };
-        clients.push(DispatcherClient::new(link.channel(Lane::Calls).await.unwrap()));
+        clients.push(DispatcherClient::new(link.channel(ConnectionKind::Calls).await.unwrap()));
     }
     let description = Some(NodeDescription { hostname: "web1".into(), ..NodeDescription::default() });
     let request = SessionRequest { data_path_addr: "10.0.0.1".into(), description, ..SessionRequest::default() };
@@ -571,15 +572,15 @@ async fn logs_come_from_all_tasks_and_name_them() {
     );
 }
 
-fn spoken(said: Said) -> Vec<TaskLine> {
+fn spoken(said: LogOutput) -> Vec<TaskLine> {
     match said {
-        Said::Lines(lines) => lines,
-        Said::Notice(_) => Vec::new(),
+        LogOutput::Lines(lines) => lines,
+        LogOutput::Notice(_) => Vec::new(),
     }
 }
 
 /// The next so many lines.
-async fn lines(stream: &mut BoxStream<'static, Result<Said, crate::Error>>, count: usize) -> Vec<String> {
+async fn lines(stream: &mut BoxStream<'static, Result<LogOutput, crate::Error>>, count: usize) -> Vec<String> {
     let mut lines = Vec::new();
     while lines.len() < count {
         let said = tokio::time::timeout(Duration::from_secs(60), stream.next()).await.unwrap().unwrap().unwrap();
@@ -657,7 +658,8 @@ async fn until_subscribed(logs: &LogBroker, enough: impl Fn(usize) -> bool) {
 /// A listener that never sends anything.
 pub(super) async fn silent(swarm: &Swarm, node: &str) -> tonic::Streaming<SubscriptionMessage> {
     let link = Link { node_id: node.into(), addr: swarm.addr.subscribe() };
-    let mut client = crate::api::log_broker_client::LogBrokerClient::new(link.channel(Lane::Calls).await.unwrap());
+    let mut client =
+        crate::api::log_broker_client::LogBrokerClient::new(link.channel(ConnectionKind::Calls).await.unwrap());
     client.listen_subscriptions(ListenSubscriptionsRequest {}).await.unwrap().into_inner()
 }
 
@@ -692,8 +694,8 @@ async fn nodes_tell_what_tasks_use_as_long_as_somebody_looks() {
     let swarm = Swarm::new(2).await;
     swarm.add_service("s", replicated(3, "x")).await;
     swarm.until("they run", |view| up(view, "s") == 3).await;
-    let look = swarm.leader.as_ref().unwrap().looks.begin();
-    let measured = || look.told().values().flat_map(BTreeMap::values).filter(|usage| usage.memory_bytes > 0).count();
+    let look = swarm.leader.as_ref().unwrap().looks.subscribe();
+    let measured = || look.latest().values().flat_map(BTreeMap::values).filter(|usage| usage.memory_bytes > 0).count();
     swarm.until_machines("all are measured", |_| measured() == 3).await;
 }
 
@@ -716,7 +718,7 @@ async fn the_managers_keep_little_of_a_node_that_tells_much() {
     let swarm = Swarm::patient().await;
     swarm.store.propose(vec![create(Node { id: "odd".into(), ..Node::default() })]).await.unwrap();
     let link = Link { node_id: "odd".into(), addr: swarm.addr.subscribe() };
-    let mut client = DispatcherClient::new(link.channel(Lane::Calls).await.unwrap());
+    let mut client = DispatcherClient::new(link.channel(ConnectionKind::Calls).await.unwrap());
     let much = "x".repeat(600 << 10);
     let description = Some(crate::api::NodeDescription { hostname: much.clone(), ..Default::default() });
     let refused = client.session(SessionRequest { description, ..SessionRequest::default() }).await.unwrap_err();

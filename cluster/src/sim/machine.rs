@@ -15,7 +15,8 @@ use futures::stream::BoxStream;
 use tokio::sync::watch;
 
 use crate::executor::{
-    Attended, CannotOpen, Configured, Controller, Executor, ExecutorError, NodeNetwork, Observed, Opened, Usage,
+    Attended, ContainerObservation, Controller, Executor, ExecutorError, NetworkConfigResult, NodeNetwork,
+    OpenedTunnel, TunnelOpenError, Usage,
 };
 use crate::model::{
     AssignedBlob, ContainerStatus, LogLine, LogOptions, LogStream, NodeDescription, Platform, Resources, Task, TaskId,
@@ -202,10 +203,10 @@ impl Machine {
     }
 
     /// How a task's container stands.
-    pub fn observe(&self, task: &str) -> Observed {
+    pub fn observe(&self, task: &str) -> ContainerObservation {
         let container = lock(&self.0.containers).get(task).cloned();
         let known = container.clone().unwrap_or_default();
-        Observed {
+        ContainerObservation {
             exists: container.is_some(),
             running: known.running,
             started: known.started,
@@ -217,7 +218,7 @@ impl Machine {
                 exit_code: known.exit_code,
                 ..ContainerStatus::default()
             },
-            ..Observed::default()
+            ..ContainerObservation::default()
         }
     }
 
@@ -241,12 +242,12 @@ impl Executor for Machine {
         Ok(description(&self.0.name))
     }
 
-    async fn configure_network(&self, network: &NodeNetwork) -> Result<Configured, ExecutorError> {
+    async fn configure_network(&self, network: &NodeNetwork) -> Result<NetworkConfigResult, ExecutorError> {
         if network.tables.endpoints.iter().any(|endpoint| endpoint.node_addr.is_empty()) {
             return Err(ExecutorError::Fatal("an endpoint is nowhere".into()));
         }
         *lock(&self.0.network) = Some(network.clone());
-        Ok(Configured::default())
+        Ok(NetworkConfigResult::default())
     }
 
     fn controller(&self, task: &Arc<Task>) -> Arc<dyn Controller> {
@@ -356,7 +357,7 @@ impl Controller for MachineController {
         Ok(())
     }
 
-    async fn observe(&self) -> Result<Observed, ExecutorError> {
+    async fn observe(&self) -> Result<ContainerObservation, ExecutorError> {
         Ok(self.machine.observe(&self.task.id))
     }
 
@@ -379,13 +380,13 @@ impl Controller for MachineController {
         Ok(())
     }
 
-    async fn open(&self, end: &TunnelEnd) -> Result<Opened, CannotOpen> {
+    async fn open(&self, end: &TunnelEnd) -> Result<OpenedTunnel, TunnelOpenError> {
         let TunnelEnd::Program(program) = end else {
-            return Err(CannotOpen { message: "nobody listens there".into(), exit_code: 1 });
+            return Err(TunnelOpenError { message: "nobody listens there".into(), exit_code: 1 });
         };
         // What is said there comes back.
         let (reader, writer) = tokio::io::simplex(1 << 16);
-        Ok(Opened {
+        Ok(OpenedTunnel {
             stream: Box::new(tokio::io::join(reader, writer)),
             program: Some(Arc::new(Self { machine: self.machine.clone(), task: self.task.clone() })),
             terminal: program.tty,

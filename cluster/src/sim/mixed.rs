@@ -40,7 +40,7 @@ fn unknown_to_the_first(world: &World) -> Vec<String> {
 #[test]
 fn a_swarm_works_while_one_of_its_managers_is_of_the_first_release() {
     let mut world = World::new(3, 0);
-    world.store.heed_level();
+    world.store.enforce_schema_level();
     world.add_network("app", false);
     world.add_service("web", published(on_network(replicated(4, "x"), "app"), 8080)).unwrap();
     world.add_service("everywhere", ServiceSpec { mode: Mode::Global, ..replicated(1, "x") }).unwrap();

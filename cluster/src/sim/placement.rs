@@ -8,7 +8,7 @@ use crate::model::{
     ResourceUnits, RestartCondition, RestartPolicy, ServiceSpec, Task, TaskState,
 };
 use crate::orchestrator::Orchestrator;
-use crate::reconciler::Brain;
+use crate::reconciler::Reconciler;
 use crate::scheduler::Scheduler;
 use crate::store::{LEVEL, create, update};
 
@@ -593,7 +593,7 @@ fn who_waits_takes_no_room_from_a_task_that_has_crashed() {
         let failed = world.up("db")[0].advanced(TaskState::Failed, "failed", world.now_ns()).unwrap();
         world.commit(vec![update(failed)]);
         // The scheduler may well be quicker than the orchestrator, and than the allocator.
-        let brains: [&mut dyn Brain; 3] =
+        let brains: [&mut dyn Reconciler; 3] =
             [&mut Scheduler::default(), &mut Orchestrator::default(), &mut Scheduler::default()];
         for brain in brains {
             let decision = brain.decide(&world.view, world.now_ns(), &mut || "successor".to_owned());

@@ -14,11 +14,11 @@ use tonic::transport::Channel;
 use super::*;
 use crate::agent::{Agent, AgentConfig, ConnectError, ManagerLink};
 use crate::api::{self, ObjectKind};
-use crate::env::{Clock, HandClock, Surroundings, SystemChance};
+use crate::env::{AgentEnv, Clock, ManualClock, SystemRng};
 use crate::model::{NodeAvailability, RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig, UpdateOrder};
 use crate::store::remove;
 use crate::timing::Timing;
-use crate::transport::Lane;
+use crate::transport::ConnectionKind;
 
 fn single(replicas: u64) -> ServiceSpec {
     let mut spec = replicated(replicas, "v0");
@@ -129,7 +129,7 @@ fn a_node_that_is_lost_while_it_is_told_is_waited_for() {
     world.heal(&home);
     (0..20).for_each(|_| slots.tick(&mut world));
     let told = world.up("s");
-    assert!(told.len() == 1 && told[0].is_let_go_alone());
+    assert!(told.len() == 1 && told[0].stops_on_lease_expiry());
     world.cut(&home);
     (0..60).for_each(|_| slots.tick(&mut world));
     assert_eq!(world.up("s").len(), 1);
@@ -280,7 +280,7 @@ struct Nowhere;
 
 #[async_trait]
 impl ManagerLink for Nowhere {
-    async fn channel(&self, _: Lane) -> Result<Channel, ConnectError> {
+    async fn channel(&self, _: ConnectionKind) -> Result<Channel, ConnectError> {
         Err(ConnectError("nobody is there".into()))
     }
 
@@ -290,7 +290,7 @@ impl ManagerLink for Nowhere {
 #[tokio::test]
 async fn a_node_without_managers_stops_them_by_itself_also_after_its_agent_was_away() {
     let state = tempfile::tempdir().unwrap();
-    let (machine, clock) = (Machine::new("alone"), HandClock::at(1_000_000_000_000));
+    let (machine, clock) = (Machine::new("alone"), ManualClock::starting_at(1_000_000_000_000));
     std::fs::create_dir(state.path().join("tasks")).unwrap();
     for (id, single) in [("one", true), ("many", false)] {
         let running = api::TaskState::Running.into();
@@ -319,7 +319,7 @@ async fn a_node_without_managers_stops_them_by_itself_also_after_its_agent_was_a
         authority: watch::Sender::default(),
         drain: Duration::ZERO,
         timing: Timing::default(),
-        surroundings: Surroundings::simulated(Arc::new(clock.clone()), Arc::new(SystemChance)),
+        surroundings: AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng)),
     });
     let working = tokio::spawn(agent.run(stop.clone()));
     clock.advance(Duration::from_secs(8));

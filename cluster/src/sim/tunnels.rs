@@ -14,8 +14,8 @@ use crate::error::Error;
 use crate::logs::Parts;
 use crate::model::{Task, TunnelEnd, TunnelProgram};
 use crate::store::Store;
-use crate::transport::Lane;
-use crate::tunnel::{DEPTH, Tunnel, part};
+use crate::transport::ConnectionKind;
+use crate::tunnel::{SEND_QUEUE_DEPTH, Tunnel, tunnel_message};
 
 fn only_task(swarm: &Swarm) -> Task {
     let view = swarm.store.view();
@@ -23,7 +23,7 @@ fn only_task(swarm: &Swarm) -> Task {
 }
 
 async fn ask(swarm: &Swarm, end: TunnelEnd) -> (mpsc::Sender<crate::api::TunnelPart>, Result<Parts, Error>) {
-    let (sender, receiver) = mpsc::channel(DEPTH);
+    let (sender, receiver) = mpsc::channel(SEND_QUEUE_DEPTH);
     let task = only_task(swarm);
     let logs = swarm.leader.as_ref().unwrap().logs.clone();
     let sent = ReceiverStream::new(receiver).map(Ok).boxed();
@@ -100,10 +100,10 @@ async fn no_node_answers_for_another() {
     swarm.stop_agent("node0").await;
     let mut orders = silent(&swarm, "node0").await;
     let other = Link { node_id: "other".into(), addr: swarm.addr.subscribe() };
-    let mut other = LogBrokerClient::new(other.channel(Lane::Alone).await.unwrap());
+    let mut other = LogBrokerClient::new(other.channel(ConnectionKind::Alone).await.unwrap());
     let answering = async {
         let id = orders.message().await.unwrap().unwrap().id;
-        let said = futures::stream::iter([part(Part::Serves(id))]);
+        let said = futures::stream::iter([tunnel_message(Part::Serves(id))]);
         let refused = other.serve_tunnel(said).await.unwrap_err();
         assert_eq!(refused.code(), tonic::Code::Cancelled);
         drop(orders);

@@ -652,7 +652,7 @@ fn updates_go_on_without_a_node_that_cannot_write() {
     world.update_service("s", image("v2")).unwrap();
     world.ticks(10);
     let sick = world.view.tasks_of_service("s").find(|task| task.spec.container.image == "v2").unwrap().node_id.clone();
-    world.change_node(&sick, |node| node.status.message = Node::message_of("read-only"));
+    world.change_node(&sick, |node| node.status.message = Node::disk_error_message("read-only"));
     world.brains();
     world.set_fate("v2", Fate::Runs);
     world.update_service("all", image("v2")).unwrap();

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
 use super::machine::{Fate, Machine, description};
-use crate::agent::step::{Action, advance, starting_up, step};
+use crate::agent::step::{Action, advance, starting_status, step};
 use crate::allocator::Allocator;
 use crate::api::control_server::Control;
 use crate::api::{
@@ -22,15 +22,15 @@ use crate::api::{
     UpdateServiceRequest,
 };
 use crate::control::ControlService;
-use crate::dispatcher::status::reported;
-use crate::env::{Chance, Clock, HandClock, Surroundings};
+use crate::dispatcher::status::apply_report;
+use crate::env::{AgentEnv, Chance, Clock, ManualClock};
 use crate::logs::LogBroker;
 use crate::model::{
-    Annotations, Cluster, ClusterSpec, Network, NetworkSpec, Node, NodeAvailability, NodeState, NodeStatus, Place,
-    ServiceSpec, Task, TaskId, TaskState, TaskStatus,
+    Annotations, Cluster, ClusterSpec, Network, NetworkSpec, Node, NodeAvailability, NodeState, NodeStatus,
+    ServiceSpec, Task, TaskId, TaskSlot, TaskState, TaskStatus,
 };
 use crate::orchestrator::{Orchestrator, Reaper};
-use crate::reconciler::Brain;
+use crate::reconciler::Reconciler;
 use crate::scheduler::{Rebalancer, Scheduler};
 use crate::store::{MemoryStore, Store, TRANSACTION_ACTIONS_MAX, View, create, update};
 use crate::timing::Timing;
@@ -42,7 +42,7 @@ impl Brains {
     }
 
     /// In the order in which a task passes them.
-    pub(super) fn all(&mut self) -> [&mut dyn Brain; 5] {
+    pub(super) fn all(&mut self) -> [&mut dyn Reconciler; 5] {
         [&mut self.orchestrator, &mut self.allocator, &mut self.scheduler, &mut self.rebalancer, &mut self.reaper]
     }
 }
@@ -104,7 +104,7 @@ pub struct World {
     pub doubles: Vec<(String, String)>,
     pub(super) store: Arc<MemoryStore>,
     pub(super) control: ControlService,
-    pub(super) clock: HandClock,
+    pub(super) clock: ManualClock,
     pub(super) chance: Arc<Seeded>,
     fates: BTreeMap<String, Fate>,
     last_states: BTreeMap<String, TaskState>,
@@ -131,11 +131,11 @@ pub(super) struct Brains {
 impl World {
     /// A swarm of so many nodes, with an ingress network. Chance is the same for the same seed.
     pub fn new(nodes: usize, seed: u64) -> Self {
-        let clock = HandClock::at(BEGINNING_NS);
+        let clock = ManualClock::starting_at(BEGINNING_NS);
         let source = Source { state: seed, ids: 0, given: VecDeque::new() };
         let chance = Arc::new(Seeded(Mutex::new(source)));
-        let surroundings = Surroundings::simulated(Arc::new(clock.clone()), chance.clone());
-        let store = Arc::new(MemoryStore::new().timed_by(surroundings.clock.clone()));
+        let surroundings = AgentEnv::simulated(Arc::new(clock.clone()), chance.clone());
+        let store = Arc::new(MemoryStore::new().with_clock(surroundings.clock.clone()));
         let stop = CancellationToken::new();
         let logs = LogBroker::new(store.clone(), surroundings.clone(), stop.clone());
         let control = ControlService::new(store.clone(), None, logs, Timing::default(), surroundings, stop);
@@ -388,7 +388,7 @@ impl World {
     }
 
     /// Cached state must not matter: a new reconciler, as on a new leader, has to decide the same.
-    fn decide(&mut self, brain: &mut dyn Brain, new: &mut dyn Brain) {
+    fn decide(&mut self, brain: &mut dyn Reconciler, new: &mut dyn Reconciler) {
         let (now_ns, chance) = (self.now_ns(), self.chance.clone());
         let before = chance.with(|source| source.clone());
         let new = new.decide(&self.view, now_ns, &mut || chance.id());
@@ -422,7 +422,7 @@ impl World {
             }
             let knows = TaskStatus { single_since: task.single_since, ..task.status.clone() };
             if let Some(status) = act(machine, known, now).or(Some(knows).filter(|knows| *knows != task.status)) {
-                changed.extend(reported(task, &status, now));
+                changed.extend(apply_report(task, &status, now));
             }
         }
         for (_, machine) in self.machines.iter().filter(|(node, _)| !self.cut_off.contains(*node)) {
@@ -437,7 +437,7 @@ impl World {
 
     /// A node that was not heard of for too long stops what may run only once.
     fn lonely_nodes_act(&mut self, view: &View) {
-        let (now, alone) = (self.now_ns(), nanoseconds(Timing::default().single()));
+        let (now, alone) = (self.now_ns(), nanoseconds(Timing::default().self_fence_timeout()));
         for (node, machine) in &self.machines {
             let is_alone = self.cut_off.contains(node) || !view.nodes().contains_key(node.as_str());
             let heard = self.heard_ns.entry(node.clone()).or_insert(now);
@@ -471,7 +471,7 @@ impl World {
             }
         }
         let running = self.running();
-        let mut places: BTreeMap<(String, Place), String> = BTreeMap::new();
+        let mut places: BTreeMap<(String, TaskSlot), String> = BTreeMap::new();
         for task in self.view.tasks().values() {
             if task.state() <= TaskState::Running {
                 task.networks.iter().for_each(|n| unique(&n.network_id, &n.address, &task.id));
@@ -480,7 +480,7 @@ impl World {
             assert!(last.is_none_or(|last| last <= task.state()), "{} went back from {last:?}", task.id);
             let answers = running.contains_key(task.id.as_str()) && !self.cut_off.contains(task.node_id.as_str());
             if answers
-                && let Some(other) = places.insert((task.service_id.to_string(), task.place()), task.id.to_string())
+                && let Some(other) = places.insert((task.service_id.to_string(), task.task_slot()), task.id.to_string())
             {
                 self.doubles.push((other, task.id.to_string()));
             }
@@ -547,7 +547,7 @@ pub(super) fn act(machine: &Machine, mut task: Task, now_ns: i64) -> Option<Task
                 machine.stop(&task.id);
                 reach(&task, TaskState::Failed, "unhealthy", "task: unhealthy container".into())
             }
-            Action::Wait => starting_up(&task, &observed),
+            Action::Wait => starting_status(&task, &observed),
             Action::PostStart | Action::WaitNetwork | Action::Done => None,
         };
         let Some(status) = reached else { break };

@@ -11,7 +11,7 @@ pub(crate) const TRANSACTION_BYTES_MAX: usize = 2 << 20;
 
 /// One transaction.
 #[derive(Debug, Default)]
-pub(crate) struct Packed {
+pub(crate) struct TransactionBatch {
     pub(crate) actions: Vec<StoreAction>,
     /// Of so many units.
     pub(crate) units: usize,
@@ -19,8 +19,8 @@ pub(crate) struct Packed {
 
 /// Joins units to transactions of at most `limit` actions and [`TRANSACTION_BYTES_MAX`] bytes (a single unit may be
 /// more than either).
-pub(crate) fn packed(units: impl IntoIterator<Item = Vec<StoreAction>>, limit: usize) -> Vec<Packed> {
-    let mut transactions: Vec<Packed> = Vec::new();
+pub(crate) fn batch_units(units: impl IntoIterator<Item = Vec<StoreAction>>, limit: usize) -> Vec<TransactionBatch> {
+    let mut transactions: Vec<TransactionBatch> = Vec::new();
     let mut filled = 0;
     for unit in units.into_iter().filter(|unit| !unit.is_empty()) {
         let bytes: usize = unit.iter().map(Message::encoded_len).sum();
@@ -31,7 +31,7 @@ pub(crate) fn packed(units: impl IntoIterator<Item = Vec<StoreAction>>, limit: u
                 filled += bytes;
             }
             _ => {
-                transactions.push(Packed { actions: unit, units: 1 });
+                transactions.push(TransactionBatch { actions: unit, units: 1 });
                 filled = bytes;
             }
         }
@@ -48,7 +48,8 @@ mod tests {
     #[test]
     fn units_are_packed_but_never_split() {
         let unit = |n: usize| vec![remove(ObjectKind::Task, "t"); n];
-        let sizes = |units: Vec<_>, limit| packed(units, limit).iter().map(|p| p.actions.len()).collect::<Vec<_>>();
+        let sizes =
+            |units: Vec<_>, limit| batch_units(units, limit).iter().map(|p| p.actions.len()).collect::<Vec<_>>();
         assert_eq!(sizes(vec![unit(2), unit(2), unit(2)], 4), [4, 2]);
         assert_eq!(sizes(vec![unit(3), unit(0), unit(1)], 1), [3, 1]);
         let large = || vec![remove(ObjectKind::Task, "t".repeat(TRANSACTION_BYTES_MAX / 2 - 100))];

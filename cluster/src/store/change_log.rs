@@ -6,13 +6,13 @@ use std::sync::Arc;
 use imbl::OrdMap;
 
 use super::View;
-use super::view::key;
+use super::view::object_identity;
 use crate::api::{ObjectKind, StoreAction, store_action};
 use crate::model::{AttachmentId, BlobId, NetworkId, NodeId, ServiceId, TaskId};
 
 /// The keys of what changed, by the version in which it did; of the newest changes only. A clone costs nothing.
 #[derive(Debug, Clone)]
-pub(crate) struct Recent<K> {
+pub(crate) struct ChangeLog<K> {
     steps: OrdMap<u64, Arc<[K]>>,
     /// Keys in all steps.
     kept: usize,
@@ -20,14 +20,14 @@ pub(crate) struct Recent<K> {
     forgotten: u64,
 }
 
-impl<K> Recent<K> {
+impl<K> ChangeLog<K> {
     /// Knows what will change after `version`.
-    pub(crate) fn after(version: u64) -> Self {
+    pub(crate) fn starting_after(version: u64) -> Self {
         Self { steps: OrdMap::new(), kept: 0, forgotten: version }
     }
 
     /// Notes what changed in `version`, greater than all before, and forgets the oldest of more than `most` keys.
-    pub(crate) fn note(&mut self, version: u64, keys: Vec<K>, most: usize) {
+    pub(crate) fn record(&mut self, version: u64, keys: Vec<K>, most: usize) {
         if keys.is_empty() {
             return;
         }
@@ -49,16 +49,16 @@ impl<K> Recent<K> {
     }
 }
 
-impl<K> Recent<K> {
+impl<K> ChangeLog<K> {
     /// All that is known, by version.
     pub(crate) fn all(&self) -> impl Iterator<Item = &K> {
         self.steps.values().flat_map(|keys| keys.iter())
     }
 }
 
-impl<K> Default for Recent<K> {
+impl<K> Default for ChangeLog<K> {
     fn default() -> Self {
-        Self::after(0)
+        Self::starting_after(0)
     }
 }
 
@@ -76,10 +76,10 @@ pub(crate) enum ObjectId {
 
 impl ObjectId {
     /// What the action changes.
-    pub(crate) fn of(action: &StoreAction) -> Option<Self> {
+    pub(crate) fn from_action(action: &StoreAction) -> Option<Self> {
         let (kind, id) = match action.action.as_ref()? {
             store_action::Action::Create(object) | store_action::Action::Update(object) => {
-                let (kind, id, _) = key(object.object.as_ref()?);
+                let (kind, id, _) = object_identity(object.object.as_ref()?);
                 (kind, id)
             }
             store_action::Action::Remove(reference) => (reference.kind(), reference.id.as_str()),
@@ -99,7 +99,7 @@ impl ObjectId {
 
 /// The objects that differ, or may, between two views; some are in one of them only.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Changed {
+pub(crate) struct ChangedObjects {
     /// The one cluster object.
     pub(crate) cluster: bool,
     pub(crate) nodes: BTreeSet<NodeId>,
@@ -110,7 +110,7 @@ pub(crate) struct Changed {
     pub(crate) blobs: BTreeSet<BlobId>,
 }
 
-impl Changed {
+impl ChangedObjects {
     /// Every object of `view`: what differs from an empty one.
     pub(crate) fn all(view: &View) -> Self {
         Self {
@@ -147,19 +147,19 @@ mod tests {
 
     #[test]
     fn only_the_newest_changes_are_known() {
-        let mut recent = Recent::after(3);
-        let since = |recent: &Recent<&'static str>, version| {
+        let mut recent = ChangeLog::starting_after(3);
+        let since = |recent: &ChangeLog<&'static str>, version| {
             recent.since(version).map(|keys| keys.copied().collect::<Vec<_>>())
         };
         assert_eq!((since(&recent, 2), since(&recent, 3)), (None, Some(vec![])));
-        recent.note(5, vec!["a", "b"], 3);
-        recent.note(6, vec![], 3);
-        recent.note(7, vec!["b"], 3);
+        recent.record(5, vec!["a", "b"], 3);
+        recent.record(6, vec![], 3);
+        recent.record(7, vec!["b"], 3);
         assert_eq!(since(&recent, 3), Some(vec!["a", "b", "b"]));
         assert_eq!(since(&recent, 5), Some(vec!["b"]));
-        recent.note(9, vec!["c"], 3);
+        recent.record(9, vec!["c"], 3);
         assert_eq!((since(&recent, 4), since(&recent, 5)), (None, Some(vec!["b", "c"])));
-        recent.note(10, vec!["d"; 4], 3);
+        recent.record(10, vec!["d"; 4], 3);
         assert_eq!((since(&recent, 9), since(&recent, 10)), (None, Some(vec![])));
     }
 }

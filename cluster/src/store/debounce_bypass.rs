@@ -5,26 +5,26 @@ use std::time::{Duration, Instant};
 use super::View;
 
 /// In a flood of service changes, only one per interval counts as urgent.
-const EACH: Duration = Duration::from_secs(1);
+const URGENT_INTERVAL: Duration = Duration::from_secs(1);
 /// So many in a row are no flood.
-const BURST: u32 = 8;
+const URGENT_BURST: u32 = 8;
 
 /// Rate-limited detection of service changes, for code that batches commits but should not keep a user waiting.
 #[derive(Debug, Default)]
-struct Urgency {
+struct UrgencyLimiter {
     seen: u64,
-    /// Until when those before would have lasted at one in [`EACH`].
+    /// Until when those before would have lasted at one in [`URGENT_INTERVAL`].
     spent_until: Option<Instant>,
 }
 
-impl Urgency {
+impl UrgencyLimiter {
     /// Whether something urgent has happened since the last call.
-    fn arises(&mut self, view: &View, now: Instant) -> bool {
+    fn poll_urgent(&mut self, view: &View, now: Instant) -> bool {
         let is_new = std::mem::replace(&mut self.seen, view.services_version()) != self.seen;
         let from = self.spent_until.map_or(now, |until| until.max(now));
-        let is_urgent = is_new && from < now + EACH * BURST;
+        let is_urgent = is_new && from < now + URGENT_INTERVAL * URGENT_BURST;
         if is_urgent {
-            self.spent_until = Some(from + EACH);
+            self.spent_until = Some(from + URGENT_INTERVAL);
         }
         is_urgent
     }
@@ -32,21 +32,21 @@ impl Urgency {
 
 /// Counts the passes that may run without debouncing: a few after an idle period, and after an urgent change.
 #[derive(Debug)]
-pub(crate) struct Haste {
+pub(crate) struct DebounceBypass {
     turns: usize,
     left: usize,
-    urgency: Urgency,
+    urgency: UrgencyLimiter,
 }
 
-impl Haste {
+impl DebounceBypass {
     /// With so many turns each time, and at first.
     pub(crate) fn new(turns: usize) -> Self {
-        Self { turns, left: turns, urgency: Urgency::default() }
+        Self { turns, left: turns, urgency: UrgencyLimiter::default() }
     }
 
     /// Whether something is urgent that was not before. Then it has all its turns again.
-    pub(crate) fn arises(&mut self, view: &View, now: Instant) -> bool {
-        let arises = self.urgency.arises(view, now);
+    pub(crate) fn poll_urgent(&mut self, view: &View, now: Instant) -> bool {
+        let arises = self.urgency.poll_urgent(view, now);
         if arises {
             self.left = self.turns;
         }
@@ -54,15 +54,15 @@ impl Haste {
     }
 
     /// Whether the next turn is one of those.
-    pub(crate) fn takes(&mut self, view: &View, now: Instant, has_paused: bool) -> bool {
-        if self.arises(view, now) || has_paused {
+    pub(crate) fn try_take(&mut self, view: &View, now: Instant, has_paused: bool) -> bool {
+        if self.poll_urgent(view, now) || has_paused {
             self.left = self.turns;
         }
         self.left.checked_sub(1).map(|left| self.left = left).is_some()
     }
 
     /// None is left.
-    pub(crate) fn give_up(&mut self) {
+    pub(crate) fn exhaust(&mut self) {
         self.left = 0;
     }
 }
@@ -76,16 +76,16 @@ mod tests {
 
     #[test]
     fn a_change_of_a_service_is_urgent_once_and_a_flood_of_them_seldom() {
-        let (mut view, mut urgency, begun) = (View::default(), Urgency::default(), Instant::now());
+        let (mut view, mut urgency, begun) = (View::default(), UrgencyLimiter::default(), Instant::now());
         let mut after = |action: StoreAction, now| {
             let transaction = StoreTransaction { actions: vec![action], ..StoreTransaction::default() };
             view.apply(&transaction, view.version() + 1).unwrap();
-            urgency.arises(&view, now)
+            urgency.poll_urgent(&view, now)
         };
         let service = |number: u32| create(Service { id: number.to_string().into(), ..Service::default() });
         assert!(after(service(0), begun));
         assert!(!after(create(Task { id: "t".into(), ..Task::default() }), begun));
-        assert_eq!((1..100).filter(|number| after(service(*number), begun)).count(), BURST as usize - 1);
-        assert_eq!((100..200).filter(|number| after(service(*number), begun + EACH)).count(), 1);
+        assert_eq!((1..100).filter(|number| after(service(*number), begun)).count(), URGENT_BURST as usize - 1);
+        assert_eq!((100..200).filter(|number| after(service(*number), begun + URGENT_INTERVAL)).count(), 1);
     }
 }

@@ -13,7 +13,7 @@ use crate::api::{NetworkFacts, NodeFacts, ObjectFacts, ServiceFacts, SwarmEvent,
 use crate::model::{Blob, BlobKind, Mode, Network, Node, Service, Task, TaskState};
 
 /// An object of which events tell.
-pub(super) enum Told {
+pub(super) enum EventSubject {
     Service(Arc<Service>),
     Node(Arc<Node>),
     Network(Arc<Network>),
@@ -21,7 +21,7 @@ pub(super) enum Told {
     Task(Arc<Task>),
 }
 
-impl Told {
+impl EventSubject {
     /// The object, if it is there for its users.
     pub(super) fn find(view: &View, id: &ObjectId) -> Option<Self> {
         match id {
@@ -39,14 +39,14 @@ impl Told {
     }
 
     /// Whether the change from `before` is worth an event.
-    fn is_news(&self, before: &Self) -> bool {
+    fn is_significant_change(&self, before: &Self) -> bool {
         match (before, self) {
             (Self::Service(before), Self::Service(now)) => before.spec != now.spec || facts(before) != facts(now),
             (Self::Node(before), Self::Node(now)) => before.spec != now.spec || node_facts(before) != node_facts(now),
             (Self::Network(before), Self::Network(now)) => before.spec != now.spec,
             (Self::Blob(before), Self::Blob(now)) => before.version != now.version,
             (Self::Task(before), Self::Task(now)) => {
-                before.state() != now.state() || container(before) != container(now)
+                before.state() != now.state() || container_id(before) != container_id(now)
             }
             _ => false,
         }
@@ -65,11 +65,16 @@ impl Told {
 }
 
 /// The event, if any, for an object that changed from `before` to `now`.
-pub(super) fn event(id: &ObjectId, before: Option<&Told>, now: Option<&Told>, time_ns: i64) -> Option<SwarmEvent> {
+pub(super) fn change_event(
+    id: &ObjectId,
+    before: Option<&EventSubject>,
+    now: Option<&EventSubject>,
+    time_ns: i64,
+) -> Option<SwarmEvent> {
     let is_news = match (before, now) {
-        (Some(before), Some(now)) => now.is_news(before),
+        (Some(before), Some(now)) => now.is_significant_change(before),
         // A task that has ended is forgotten some time.
-        (Some(Told::Task(_)), None) | (None, None) => false,
+        (Some(EventSubject::Task(_)), None) | (None, None) => false,
         (Some(_), None) | (None, Some(_)) => true,
     };
     let id = match id {
@@ -81,19 +86,19 @@ pub(super) fn event(id: &ObjectId, before: Option<&Told>, now: Option<&Told>, ti
         ObjectId::Cluster | ObjectId::Attachment(_) => return None,
     };
     is_news.then(|| {
-        let (before, now) = (before.map(Told::facts), now.map(Told::facts));
+        let (before, now) = (before.map(EventSubject::facts), now.map(EventSubject::facts));
         SwarmEvent { id, time_ns, before, now, converged_after_ns: None }
     })
 }
 
 /// Whether it happened to a task.
-pub(super) fn is_of_task(event: &SwarmEvent) -> bool {
+pub(super) fn is_task_event(event: &SwarmEvent) -> bool {
     matches!(event.now, Some(ObjectFacts { object: Some(Object::Task(_)), .. }))
 }
 
 /// Reconstructs a task's history when its events are gone: that it ran, and its current state.
-pub(crate) fn remembered(task: &Arc<Task>) -> Vec<SwarmEvent> {
-    let now = Told::Task(task.clone()).facts();
+pub(crate) fn reconstruct_task_events(task: &Arc<Task>) -> Vec<SwarmEvent> {
+    let now = EventSubject::Task(task.clone()).facts();
     let in_state = |state: TaskState| {
         let mut facts = now.clone();
         if let Some(Object::Task(task)) = &mut facts.object {
@@ -112,12 +117,12 @@ pub(crate) fn remembered(task: &Arc<Task>) -> Vec<SwarmEvent> {
 }
 
 /// The event for a service that has converged: all its tasks run as specified, `after_ns` after the change began.
-pub(crate) fn converged(service: &Arc<Service>, time_ns: i64, after_ns: i64) -> SwarmEvent {
-    let now = Some(Told::Service(service.clone()).facts());
+pub(crate) fn converged_event(service: &Arc<Service>, time_ns: i64, after_ns: i64) -> SwarmEvent {
+    let now = Some(EventSubject::Service(service.clone()).facts());
     SwarmEvent { id: service.id.to_string(), time_ns, before: now.clone(), now, converged_after_ns: Some(after_ns) }
 }
 
-fn container(task: &Task) -> Option<&str> {
+fn container_id(task: &Task) -> Option<&str> {
     task.status.container.as_ref().map(|container| container.container_id.as_str())
 }
 
@@ -229,7 +234,7 @@ mod tests {
             Object::Task(task) => Some(task.state()),
             _ => None,
         };
-        let past = remembered(&restored.tasks()["t"]);
+        let past = reconstruct_task_events(&restored.tasks()["t"]);
         let past: Vec<_> = past.iter().map(|event| (event.time_ns, state(&event.before), state(&event.now))).collect();
         let running = Some(TaskState::Running);
         assert_eq!(past, [(8, None, running), (9, running, Some(TaskState::Failed))]);

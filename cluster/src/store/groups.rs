@@ -23,14 +23,14 @@ pub(crate) enum ServiceGroup {
 
 impl ServiceGroup {
     /// All that a service is in.
-    pub(super) fn of(service: &Arc<Service>) -> Vec<Self> {
+    pub(super) fn groups_of(service: &Arc<Service>) -> Vec<Self> {
         let spec = &service.spec;
-        let rules = constraints::accepted(&spec.task.placement.constraints);
+        let rules = constraints::parse_stored(&spec.task.placement.constraints);
         let groups = [
             (!spec.after.is_empty()).then_some(Self::Ordered),
             (spec.rebalance || service.rebalance.is_some()).then_some(Self::Rebalanced),
             spec.autoscale.is_some().then_some(Self::Autoscaled),
-            rules.iter().any(Constraint::is_of_services).then_some(Self::WithAffinity),
+            rules.iter().any(Constraint::is_service_constraint).then_some(Self::WithAffinity),
         ];
         let networks = service.virtual_ips().iter().map(|vip| Self::AddressedOn(vip.network_id.clone()));
         groups.into_iter().flatten().chain(networks).collect()
@@ -50,10 +50,10 @@ pub(crate) enum NodeGroup {
 
 impl NodeGroup {
     /// All that a node is in.
-    pub(super) fn of(node: &Arc<Node>) -> Vec<Self> {
+    pub(super) fn groups_of(node: &Arc<Node>) -> Vec<Self> {
         let has_foreign_vnis = node.description.as_ref().is_some_and(|known| !known.taken_vnis.is_empty());
         let groups = [
-            (!node.has_come()).then_some(Self::Unseen),
+            (!node.has_registered()).then_some(Self::Unseen),
             (!node.may_take_tasks()).then_some(Self::Unavailable),
             has_foreign_vnis.then_some(Self::WithForeignVnis),
         ];

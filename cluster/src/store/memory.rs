@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use async_trait::async_trait;
 use tokio::sync::watch;
 
-use super::{LEVEL, ProposeError, Store, View, level_of, understood};
+use super::{LEVEL, ProposeError, Store, View, downgrade_for_managers, schema_level};
 use crate::api::{StoreAction, StoreTransaction};
 use crate::env::{Clock, SystemClock};
 
@@ -42,22 +42,22 @@ impl MemoryStore {
     }
 
     /// The same, with the times of this clock.
-    pub(crate) fn timed_by(self, clock: Arc<dyn Clock>) -> Self {
+    pub(crate) fn with_clock(self, clock: Arc<dyn Clock>) -> Self {
         Self { clock, ..self }
     }
 
     /// The next transaction gets no answer in time, and is committed all the same, before the one that follows it.
     #[cfg(test)]
-    pub(crate) fn answer_late(&self) {
+    pub(crate) fn time_out_next_transaction(&self) {
         self.answers_early.store(true, Ordering::SeqCst);
     }
 
     /// From now on there may be a manager of an earlier release, as the level in the cluster object has it.
-    pub(crate) fn heed_level(&self) {
+    pub(crate) fn enforce_schema_level(&self) {
         self.heeds_level.store(true, Ordering::SeqCst);
     }
 
-    fn take(&self, transaction: &StoreTransaction) -> Result<u64, ProposeError> {
+    fn commit(&self, transaction: &StoreTransaction) -> Result<u64, ProposeError> {
         let mut outcome = Ok(0);
         self.views.send_if_modified(|current| {
             let mut next = View::clone(current);
@@ -96,7 +96,7 @@ impl Store for MemoryStore {
     }
 
     fn level(&self) -> u32 {
-        if self.heeds_level.load(Ordering::SeqCst) { level_of(&self.view()) } else { LEVEL }
+        if self.heeds_level.load(Ordering::SeqCst) { schema_level(&self.view()) } else { LEVEL }
     }
 
     async fn propose(&self, actions: Vec<StoreAction>) -> Result<u64, ProposeError> {
@@ -105,7 +105,7 @@ impl Store for MemoryStore {
 
     async fn submit(&self, transaction: StoreTransaction) -> Result<u64, ProposeError> {
         let heeds_level = self.heeds_level.load(Ordering::SeqCst);
-        let transaction = if heeds_level { understood(&self.view(), transaction)? } else { transaction };
+        let transaction = if heeds_level { downgrade_for_managers(&self.view(), transaction)? } else { transaction };
         let transaction = StoreTransaction { time_ns: self.clock.now_ns(), ..transaction };
         let mut on_its_way = self.on_its_way.lock().unwrap_or_else(PoisonError::into_inner);
         if self.answers_early.swap(false, Ordering::SeqCst) {
@@ -114,8 +114,8 @@ impl Store for MemoryStore {
         }
         if let Some(earlier) = on_its_way.take() {
             // Its caller has already timed out, so the result is ignored.
-            let _ = self.take(&earlier);
+            let _ = self.commit(&earlier);
         }
-        self.take(&transaction)
+        self.commit(&transaction)
     }
 }

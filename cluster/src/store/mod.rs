@@ -14,16 +14,17 @@ mod view;
 
 #[cfg(test)]
 pub(crate) use self::batch::TRANSACTION_BYTES_MAX;
-pub(crate) use self::batch::{Packed, TRANSACTION_ACTIONS_MAX, packed};
-pub(crate) use self::change_log::{Changed, ObjectId, Recent};
-pub(crate) use self::debounce_bypass::Haste;
-pub(crate) use self::events::{converged, remembered};
+pub(crate) use self::batch::{TRANSACTION_ACTIONS_MAX, TransactionBatch, batch_units};
+pub(crate) use self::change_log::{ChangeLog, ChangedObjects, ObjectId};
+pub(crate) use self::debounce_bypass::DebounceBypass;
+pub(crate) use self::events::{converged_event, reconstruct_task_events};
 pub(crate) use self::schema_version::{
-    LEVEL, NotYet, check as check_level, check_since, left_out, level_of, understood,
+    LEVEL, UnsupportedByManagers, check_level, check_min_level, downgrade_for_managers, schema_level,
+    unsupported_by_level,
 };
 pub(crate) use groups::{NodeGroup, ServiceGroup};
 pub(crate) use memory::MemoryStore;
-pub(crate) use reader::{News, Reader};
+pub(crate) use reader::{ChangeReader, ViewChanges};
 pub(crate) use view::{ApplyError, Table, View};
 
 use std::sync::Arc;
@@ -59,7 +60,7 @@ pub(crate) enum ProposeError {
     Full(String),
     /// Not every manager would know what is written. Nothing was.
     #[error(transparent)]
-    NotYet(#[from] NotYet),
+    NotYet(#[from] UnsupportedByManagers),
     /// The raft node has stopped.
     #[error("the raft node has stopped: {0}")]
     Stopped(String),
@@ -91,7 +92,7 @@ pub(crate) trait Store: Send + Sync + 'static {
 
 /// Held from reading the view until the commit by code that allocates unique values. Object versions guard against
 /// concurrent updates, but not against concurrent creations.
-pub(crate) type Turn = Arc<tokio::sync::Mutex<()>>;
+pub(crate) type AllocationLock = Arc<tokio::sync::Mutex<()>>;
 
 /// A create action.
 pub(crate) fn create(object: impl Into<object::Object>) -> StoreAction {

@@ -59,7 +59,7 @@ impl<K: Ord + Clone + Default + Borrow<str>, V: Named> NamedTable<K, V> {
     }
 
     /// Puts the object in the place of the one with its id, if there is one.
-    pub(super) fn put(&mut self, id: K, object: V) {
+    pub(super) fn upsert(&mut self, id: K, object: V) {
         let now = Arc::new(object);
         let before = self.objects.insert(id.clone(), now.clone());
         let before = before.as_ref().map(|before| before.called());
@@ -86,7 +86,7 @@ mod tests {
     fn put(table: &mut NamedTable<ServiceId, Service>, id: &str, name: &str) {
         let annotations = Annotations { name: name.into(), ..Annotations::default() };
         let spec = ServiceSpec { annotations, ..ServiceSpec::default() };
-        table.put(id.into(), Service { id: id.into(), spec, ..Service::default() });
+        table.upsert(id.into(), Service { id: id.into(), spec, ..Service::default() });
     }
 
     #[test]

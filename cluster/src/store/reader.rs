@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{Changed, View};
+use super::{ChangedObjects, View};
 use crate::model::{NetworkId, Node, NodeId, ServiceId, Task};
 
 /// Knows the view that was read last.
 #[derive(Debug, Default)]
-pub(crate) struct Reader {
+pub(crate) struct ChangeReader {
     last: Option<(View, i64)>,
 }
 
 /// What is new in a view.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct News {
+pub(crate) struct ViewChanges {
     /// The cluster has changed.
     pub(crate) cluster: bool,
     /// Services that have changed, or a task of theirs.
@@ -27,21 +27,21 @@ pub(crate) struct News {
     pub(crate) networks: BTreeSet<NetworkId>,
 }
 
-impl Reader {
+impl ChangeReader {
     /// What is new since the view before; `None`: everything may be. So it is with the first view, and with a clock that
     /// was set back: what was over may lie ahead again.
-    pub(crate) fn read(&mut self, view: &View, now_ns: i64) -> Option<News> {
+    pub(crate) fn read(&mut self, view: &View, now_ns: i64) -> Option<ViewChanges> {
         let (last, last_ns) = self.last.replace((view.clone(), now_ns))?;
         if now_ns < last_ns || view.version() < last.version() {
             return None;
         }
-        let Changed { cluster, nodes, services, tasks, networks, attachments, .. } =
+        let ChangedObjects { cluster, nodes, services, tasks, networks, attachments, .. } =
             view.changed_since(last.version())?;
-        let is_altered = |id: &&NodeId| !is_same(last.nodes().get(*id), view.nodes().get(*id));
+        let is_altered = |id: &&NodeId| !is_same_for_tasks(last.nodes().get(*id), view.nodes().get(*id));
         let altered = nodes.iter().filter(is_altered).cloned().collect();
-        let mut news = News { cluster, services, nodes, altered, networks };
+        let mut news = ViewChanges { cluster, services, nodes, altered, networks };
         for id in &tasks {
-            news.add(last.tasks().get(id), view.tasks().get(id));
+            news.add_task_change(last.tasks().get(id), view.tasks().get(id));
         }
         for id in &attachments {
             let both = last.attachments().get(id).into_iter().chain(view.attachments().get(id));
@@ -51,9 +51,9 @@ impl Reader {
     }
 }
 
-impl News {
-    fn add(&mut self, before: Option<&Arc<Task>>, now: Option<&Arc<Task>>) {
-        let is_as_heavy = before.zip(now).is_some_and(|(before, now)| takes_the_same(before, now));
+impl ViewChanges {
+    fn add_task_change(&mut self, before: Option<&Arc<Task>>, now: Option<&Arc<Task>>) {
+        let is_as_heavy = before.zip(now).is_some_and(|(before, now)| has_same_footprint(before, now));
         for task in before.into_iter().chain(now) {
             if !self.services.contains(&task.service_id) {
                 self.services.insert(task.service_id.clone());
@@ -66,7 +66,7 @@ impl News {
 }
 
 /// Whether a task takes the same of its node as before. Most changes of a task are steps on its way there.
-fn takes_the_same(before: &Task, now: &Task) -> bool {
+fn has_same_footprint(before: &Task, now: &Task) -> bool {
     let is_there = |task: &Task| task.is_on_its_node();
     let taken = |task: &Task| (task.node_id.clone(), task.preferred_node.clone(), task.is_wanted());
     is_there(before)
@@ -79,7 +79,7 @@ fn takes_the_same(before: &Task, now: &Task) -> bool {
 }
 
 /// Whether a node is the same for its tasks.
-fn is_same(before: Option<&Arc<Node>>, now: Option<&Arc<Node>>) -> bool {
+fn is_same_for_tasks(before: Option<&Arc<Node>>, now: Option<&Arc<Node>>) -> bool {
     match (before, now) {
         (Some(before), Some(now)) => {
             let of = |node: &'_ Node| (node.role, node.status.state, node.status.since_ns, node.cannot_write());
@@ -110,14 +110,14 @@ mod tests {
 
     #[test]
     fn the_news_are_what_was_touched_since_the_last_view() {
-        let (mut view, mut reader) = (View::default(), Reader::default());
+        let (mut view, mut reader) = (View::default(), ChangeReader::default());
         let tasks = (0..100).map(|index| create(task(format!("t{index}"))));
         commit(&mut view, tasks.chain([create(Node { id: "a".into(), ..Node::default() })]).collect());
         assert_eq!(reader.read(&view, 5), None, "the first view is new altogether");
-        assert_eq!(reader.read(&view, 5), Some(News::default()));
+        assert_eq!(reader.read(&view, 5), Some(ViewChanges::default()));
         commit(&mut view, vec![remove(ObjectKind::Task, "t7")]);
         let (services, nodes) = (BTreeSet::from(["s".into()]), BTreeSet::from(["a".into()]));
-        let expected = News { services, nodes: nodes.clone(), ..News::default() };
+        let expected = ViewChanges { services, nodes: nodes.clone(), ..ViewChanges::default() };
         assert_eq!(reader.read(&view, 6), Some(expected), "also where it is gone");
         let mut got_on = Task::clone(&view.tasks()["t8"]);
         got_on.status.state = TaskState::Assigned;
@@ -127,15 +127,22 @@ mod tests {
         got_on.status.state = TaskState::Running;
         commit(&mut view, vec![update(got_on)]);
         let services = BTreeSet::from(["s".into()]);
-        assert_eq!(reader.read(&view, 6), Some(News { services, ..News::default() }), "its node is as it was");
+        assert_eq!(
+            reader.read(&view, 6),
+            Some(ViewChanges { services, ..ViewChanges::default() }),
+            "its node is as it was"
+        );
         let mut node = Node::clone(&view.nodes()["a"]);
         node.attachments.push(NodeAttachment::default());
         commit(&mut view, vec![update(node)]);
-        assert_eq!(reader.read(&view, 6), Some(News { nodes: nodes.clone(), ..News::default() }));
+        assert_eq!(reader.read(&view, 6), Some(ViewChanges { nodes: nodes.clone(), ..ViewChanges::default() }));
         let mut node = Node::clone(&view.nodes()["a"]);
         node.status.state = NodeState::Down;
         commit(&mut view, vec![update(node)]);
-        assert_eq!(reader.read(&view, 6), Some(News { altered: nodes.clone(), nodes, ..News::default() }));
+        assert_eq!(
+            reader.read(&view, 6),
+            Some(ViewChanges { altered: nodes.clone(), nodes, ..ViewChanges::default() })
+        );
         assert_eq!(reader.read(&view, 5), None, "the clock was set back");
     }
 }

@@ -9,36 +9,36 @@ use skep_common::duration::SECOND_NS;
 use crate::api::{RequestDone, StoreTransaction};
 
 /// So many are remembered at most.
-const REMEMBERED_MAX: usize = 4000;
+const RETAINED_MAX: usize = 4000;
 /// So long at most, by the leaders' clocks. A request comes again within seconds, if it does.
-const REMEMBERED_NS: i64 = 600 * SECOND_NS;
+const RETENTION_NS: i64 = 600 * SECOND_NS;
 /// So many are remembered for longer: a clock may have been set, or another manager's be ahead.
-const REMEMBERED_MIN: usize = 500;
+const RETAINED_MIN: usize = 500;
 
 /// The newest requests. A clone costs nothing.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Requests {
+pub(super) struct CompletedRequests {
     /// In no order, and never gone through: their names are random, and a tree of them would be walked in memory that is cold.
     answers: HashMap<Arc<str>, Arc<str>>,
     by_version: OrdMap<(u64, Arc<str>), i64>,
 }
 
-impl Requests {
+impl CompletedRequests {
     /// What was answered to it, if it was carried out.
-    pub(super) fn answer(&self, id: &str) -> Option<&str> {
+    pub(super) fn cached_response(&self, id: &str) -> Option<&str> {
         self.answers.get(id).map(AsRef::as_ref)
     }
 
     /// The transaction has been carried out as `version`. What is old is forgotten.
-    pub(super) fn remember(&mut self, transaction: &StoreTransaction, version: u64) {
+    pub(super) fn record(&mut self, transaction: &StoreTransaction, version: u64) {
         let StoreTransaction { request_id, answer, also, time_ns, .. } = transaction;
         let also = also.iter().map(|done| (&done.id, &done.answer));
         for (id, answer) in std::iter::once((request_id, answer)).chain(also).filter(|(id, _)| !id.is_empty()) {
             self.insert(id, answer, version, *time_ns);
         }
         while let Some((oldest, done_ns)) = self.by_version.get_min().map(|(done, done_ns)| (done.clone(), *done_ns))
-            && (self.by_version.len() > REMEMBERED_MAX
-                || self.by_version.len() > REMEMBERED_MIN && done_ns.saturating_add(REMEMBERED_NS) < *time_ns)
+            && (self.by_version.len() > RETAINED_MAX
+                || self.by_version.len() > RETAINED_MIN && done_ns.saturating_add(RETENTION_NS) < *time_ns)
         {
             self.by_version.remove(&oldest);
             self.answers.remove(&oldest.1);
@@ -52,10 +52,10 @@ impl Requests {
     }
 
     /// All, the oldest first.
-    pub(super) fn written(&self) -> Vec<RequestDone> {
+    pub(super) fn to_snapshot(&self) -> Vec<RequestDone> {
         let done = |((version, id), time_ns): (&(u64, Arc<str>), &i64)| RequestDone {
             id: id.as_ref().into(),
-            answer: self.answer(id).unwrap_or_default().into(),
+            answer: self.cached_response(id).unwrap_or_default().into(),
             version: *version,
             time_ns: *time_ns,
         };
@@ -63,7 +63,7 @@ impl Requests {
     }
 
     /// As they were written.
-    pub(super) fn read(written: &[RequestDone]) -> Self {
+    pub(super) fn from_snapshot(written: &[RequestDone]) -> Self {
         let mut requests = Self::default();
         written.iter().for_each(|done| requests.insert(&done.id, &done.answer, done.version, done.time_ns));
         requests
@@ -81,18 +81,22 @@ mod tests {
 
     #[test]
     fn so_many_are_remembered_for_so_long_and_survive_being_written() {
-        let mut requests = Requests::default();
+        let mut requests = CompletedRequests::default();
         for number in 0..4005 {
-            requests.remember(&request(number, 5), number * 2);
+            requests.record(&request(number, 5), number * 2);
         }
-        for known in [&requests, &Requests::read(&requests.written())] {
-            assert_eq!((known.answer("r4"), known.answer("r5")), (None, Some("a5")));
-            assert_eq!(known.answer("r4004"), Some("a4004"));
-            assert_eq!(known.written().len(), REMEMBERED_MAX);
+        for known in [&requests, &CompletedRequests::from_snapshot(&requests.to_snapshot())] {
+            assert_eq!((known.cached_response("r4"), known.cached_response("r5")), (None, Some("a5")));
+            assert_eq!(known.cached_response("r4004"), Some("a4004"));
+            assert_eq!(known.to_snapshot().len(), RETAINED_MAX);
         }
-        let later = StoreTransaction { time_ns: 6 + REMEMBERED_NS, ..StoreTransaction::default() };
-        requests.remember(&later, 9000);
-        assert_eq!((requests.written().len(), requests.answers.len()), (REMEMBERED_MIN, REMEMBERED_MIN));
-        assert_eq!(requests.answer("r4004"), Some("a4004"), "whose clock was set knows what has just been done");
+        let later = StoreTransaction { time_ns: 6 + RETENTION_NS, ..StoreTransaction::default() };
+        requests.record(&later, 9000);
+        assert_eq!((requests.to_snapshot().len(), requests.answers.len()), (RETAINED_MIN, RETAINED_MIN));
+        assert_eq!(
+            requests.cached_response("r4004"),
+            Some("a4004"),
+            "whose clock was set knows what has just been done"
+        );
     }
 }

@@ -16,7 +16,7 @@ use crate::model::{Placement, Task, TaskSpec};
 include!(concat!(env!("OUT_DIR"), "/levels.rs"));
 
 /// Fields that no user asked for and that may be missing for a while, as if an earlier release were the leader.
-const SPARED: [&str; 19] = [
+const OMITTABLE_FIELDS: [&str; 19] = [
     "StoreTransaction.request_id",
     "StoreTransaction.answer",
     "StoreTransaction.also",
@@ -60,7 +60,7 @@ enum Kind {
 }
 
 impl Message {
-    fn part(&self, field: &Field) -> String {
+    fn qualified_name(&self, field: &Field) -> String {
         format!("{}.{}", self.name, field.name)
     }
 }
@@ -71,13 +71,13 @@ impl Message {
     "{part} has to wait until every manager runs a release of skep that knows it: upgrade the others, or remove those that \
      are gone (node rm)"
 )]
-pub(crate) struct NotYet {
+pub(crate) struct UnsupportedByManagers {
     /// MESSAGE.FIELD of the protocol.
     part: String,
 }
 
 /// The level that the state has at present. A swarm that is being founded has the highest.
-pub(crate) fn level_of(view: &View) -> u32 {
+pub(crate) fn schema_level(view: &View) -> u32 {
     view.cluster().map_or(LEVEL, |cluster| cluster.level.min(LEVEL))
 }
 
@@ -85,23 +85,23 @@ pub(crate) fn level_of(view: &View) -> u32 {
 ///
 /// # Errors
 /// The first field that some manager may not know.
-pub(crate) fn check(level: u32, actions: &[StoreAction]) -> Result<(), NotYet> {
+pub(crate) fn check_level(level: u32, actions: &[StoreAction]) -> Result<(), UnsupportedByManagers> {
     if level == LEVEL {
         return Ok(());
     }
     let transaction = StoreTransaction { actions: actions.to_vec(), ..StoreTransaction::default() };
-    reduced(&transaction, level).map(|_| ())
+    downgrade_to_level(&transaction, level).map(|_| ())
 }
 
 /// Of each earlier level, the first part of a task that an agent of it would leave out. Of the placement and the restart policy
 /// it needs to know nothing.
-pub(crate) fn left_out(spec: &TaskSpec) -> Vec<Option<String>> {
+pub(crate) fn unsupported_by_level(spec: &TaskSpec) -> Vec<Option<String>> {
     let spec = TaskSpec { restart: None, placement: Placement::default(), ..spec.clone() };
     // Agents knew the field before they had a use for it.
     let has_options = spec.networks.iter().any(|network| !network.driver_opts.is_empty());
     let options = has_options.then(|| "NetworkAttachmentSpec.driver_opts".to_owned());
     let actions = [create(Task { spec, ..Task::default() })];
-    let newer = |level| check(level, &actions).err().map(|newer| newer.part);
+    let newer = |level| check_level(level, &actions).err().map(|newer| newer.part);
     (0..LEVEL).map(|level| newer(level).or_else(|| options.clone().filter(|_| level == 0))).collect()
 }
 
@@ -109,8 +109,8 @@ pub(crate) fn left_out(spec: &TaskSpec) -> Vec<Option<String>> {
 ///
 /// # Errors
 /// If some manager may not know it.
-pub(crate) fn check_since(view: &View, since: u32, part: &str) -> Result<(), NotYet> {
-    if level_of(view) >= since { Ok(()) } else { Err(NotYet { part: part.to_owned() }) }
+pub(crate) fn check_min_level(view: &View, since: u32, part: &str) -> Result<(), UnsupportedByManagers> {
+    if schema_level(view) >= since { Ok(()) } else { Err(UnsupportedByManagers { part: part.to_owned() }) }
 }
 
 /// Reduces the transaction to what every manager knows. Updates that become no-ops are dropped, since the reconciler
@@ -118,20 +118,23 @@ pub(crate) fn check_since(view: &View, since: u32, part: &str) -> Result<(), Not
 ///
 /// # Errors
 /// If some manager may not know a field that cannot be omitted.
-pub(crate) fn understood(view: &View, transaction: StoreTransaction) -> Result<StoreTransaction, NotYet> {
+pub(crate) fn downgrade_for_managers(
+    view: &View,
+    transaction: StoreTransaction,
+) -> Result<StoreTransaction, UnsupportedByManagers> {
     // A transaction that raises the level has already checked every manager.
     let raised = transaction.actions.iter().filter_map(|action| match object_of(action)? {
         object::Object::Cluster(cluster) => Some(cluster.level),
         _ => None,
     });
-    let level = raised.chain([level_of(view)]).max().unwrap_or(LEVEL);
+    let level = raised.chain([schema_level(view)]).max().unwrap_or(LEVEL);
     if level >= LEVEL {
         return Ok(transaction);
     }
-    let mut known = reduced(&transaction, level)?;
+    let mut known = downgrade_to_level(&transaction, level)?;
     known.actions.retain(|action| match &action.action {
         Some(store_action::Action::Update(Object { object: Some(new) })) => {
-            ObjectId::of(action).and_then(|id| view.object(&id)).is_none_or(|stored| stored != *new)
+            ObjectId::from_action(action).and_then(|id| view.object(&id)).is_none_or(|stored| stored != *new)
         }
         _ => true,
     });
@@ -145,15 +148,20 @@ fn object_of(action: &StoreAction) -> Option<&object::Object> {
     }
 }
 
-fn reduced(transaction: &StoreTransaction, level: u32) -> Result<StoreTransaction, NotYet> {
+fn downgrade_to_level(transaction: &StoreTransaction, level: u32) -> Result<StoreTransaction, UnsupportedByManagers> {
     let mut known = Vec::new();
-    reduce(&MESSAGES[0], &transaction.encode_to_vec(), level, &mut known)?;
+    copy_known_fields(&MESSAGES[0], &transaction.encode_to_vec(), level, &mut known)?;
     // It was encoded a moment ago.
     Ok(StoreTransaction::decode(known.as_slice()).unwrap_or_default())
 }
 
 /// Copies the fields of an encoded `message` that `level` has.
-fn reduce(message: &Message, mut bytes: &[u8], level: u32, known: &mut Vec<u8>) -> Result<(), NotYet> {
+fn copy_known_fields(
+    message: &Message,
+    mut bytes: &[u8],
+    level: u32,
+    known: &mut Vec<u8>,
+) -> Result<(), UnsupportedByManagers> {
     while !bytes.is_empty() {
         let begin = bytes;
         let Ok((number, wire_type)) = decode_key(&mut bytes) else { return Ok(()) };
@@ -163,18 +171,18 @@ fn reduce(message: &Message, mut bytes: &[u8], level: u32, known: &mut Vec<u8>) 
         }
         let Some(field) = message.fields.iter().find(|field| field.number == number) else { continue };
         if !field.is_known(value, wire_type, level) {
-            let part = message.part(field);
-            if SPARED.contains(&part.as_str()) {
+            let part = message.qualified_name(field);
+            if OMITTABLE_FIELDS.contains(&part.as_str()) {
                 continue;
             }
-            return Err(NotYet { part });
+            return Err(UnsupportedByManagers { part });
         }
         match field.kind {
             Kind::Message(place) => {
                 // Its length comes first.
                 let _ = decode_varint(&mut value);
                 let mut inner = Vec::new();
-                reduce(&MESSAGES[place], &value[..value.len() - bytes.len()], level, &mut inner)?;
+                copy_known_fields(&MESSAGES[place], &value[..value.len() - bytes.len()], level, &mut inner)?;
                 encode_key(number, WireType::LengthDelimited, known);
                 encode_varint(inner.len() as u64, known);
                 known.extend(inner);
@@ -225,41 +233,43 @@ mod tests {
 
     #[test]
     fn what_is_spared_exists() {
-        let has = |part: &&str| MESSAGES.iter().any(|message| message.fields.iter().any(|f| message.part(f) == **part));
-        assert_eq!(SPARED.iter().find(|part| !has(part)), None);
+        let has = |part: &&str| {
+            MESSAGES.iter().any(|message| message.fields.iter().any(|f| message.qualified_name(f) == **part))
+        };
+        assert_eq!(OMITTABLE_FIELDS.iter().find(|part| !has(part)), None);
     }
 
     #[test]
     fn nobody_is_given_what_one_manager_does_not_know() {
         let task = |made_at_version| Task { id: "t".into(), slot: 3, made_at_version, ..Task::default() };
         let new = transaction(create(task(5)));
-        assert_eq!(understood(&view(LEVEL), new.clone()), Ok(new.clone()));
+        assert_eq!(downgrade_for_managers(&view(LEVEL), new.clone()), Ok(new.clone()));
         let expected = StoreTransaction { request_id: String::new(), ..transaction(create(task(0))) };
-        assert_eq!(understood(&view(0), new), Ok(expected));
+        assert_eq!(downgrade_for_managers(&view(0), new), Ok(expected));
 
         let mut service = Service { id: "s".into(), ..Service::default() };
-        assert_eq!(check(0, &[create(service.clone())]), Ok(()));
+        assert_eq!(check_level(0, &[create(service.clone())]), Ok(()));
         service.spec.after = vec![Dependency { service: "db".into(), ..Dependency::default() }];
         for (action, part) in [
             (create(service), "ServiceSpec.after"),
             (create(Blob { id: "b".into(), ..Blob::default() }), "Object.blob"),
             (remove(crate::api::ObjectKind::Blob, "b"), "ObjectRef.kind"),
         ] {
-            assert_eq!(check(LEVEL, std::slice::from_ref(&action)), Ok(()));
-            assert_eq!(check(0, std::slice::from_ref(&action)), Err(NotYet { part: part.into() }));
-            assert!(understood(&view(0), transaction(action)).is_err());
+            assert_eq!(check_level(LEVEL, std::slice::from_ref(&action)), Ok(()));
+            assert_eq!(check_level(0, std::slice::from_ref(&action)), Err(UnsupportedByManagers { part: part.into() }));
+            assert!(downgrade_for_managers(&view(0), transaction(action)).is_err());
         }
     }
 
     #[test]
     fn what_has_no_field_of_its_own_waits_too() {
-        assert_eq!(check_since(&view(1), 1, "this"), Ok(()));
-        assert_eq!(check_since(&view(0), 1, "this"), Err(NotYet { part: "this".into() }));
+        assert_eq!(check_min_level(&view(1), 1, "this"), Ok(()));
+        assert_eq!(check_min_level(&view(0), 1, "this"), Err(UnsupportedByManagers { part: "this".into() }));
     }
 
     #[test]
     fn what_an_older_agent_would_leave_out_of_a_task_is_known() {
-        let by_the_first = |spec: &TaskSpec| left_out(spec).swap_remove(0);
+        let by_the_first = |spec: &TaskSpec| unsupported_by_level(spec).swap_remove(0);
         let mut spec = TaskSpec::default();
         spec.placement.affinities.push(Affinity::default());
         assert_eq!(by_the_first(&spec), None, "that is the managers' business");
@@ -271,7 +281,8 @@ mod tests {
     fn what_comes_to_nothing_is_not_written() {
         let authority = Some(NodeAuthority { signer: "d".into(), ..NodeAuthority::default() });
         let node = Node::clone(&view(0).nodes()["n"]);
-        let told = |node: &Node| understood(&view(0), transaction(update(node.clone()))).unwrap().actions.len();
+        let told =
+            |node: &Node| downgrade_for_managers(&view(0), transaction(update(node.clone()))).unwrap().actions.len();
         assert_eq!(told(&Node { authority: authority.clone(), ..node.clone() }), 0);
         assert_eq!(told(&Node { authority, data_path_addr: "10.0.0.1".into(), ..node }), 1);
     }
@@ -279,6 +290,6 @@ mod tests {
     #[test]
     fn the_level_is_raised_by_what_is_of_the_next() {
         let raised = transaction(update(Cluster { level: LEVEL, ..Cluster::clone(view(0).cluster().unwrap()) }));
-        assert_eq!(understood(&view(0), raised.clone()), Ok(raised));
+        assert_eq!(downgrade_for_managers(&view(0), raised.clone()), Ok(raised));
     }
 }

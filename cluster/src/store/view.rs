@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
-use super::change_log::{Changed, ObjectId, Recent};
+use super::change_log::{ChangeLog, ChangedObjects, ObjectId};
 use super::events;
-use super::events::Told;
+use super::events::EventSubject;
 use super::groups::{NodeGroup, ServiceGroup};
 use super::names::NamedTable;
-use super::requests::Requests;
+use super::requests::CompletedRequests;
 use crate::api::{Object, ObjectKind, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent, object, store_action};
 use crate::model::{
     Attachment, AttachmentId, Blob, BlobId, BlobReference, Cluster, ClusterId, ContainerSpec, MONITOR_DEFAULT_NS, Meta,
     Network, NetworkId, Node, NodeId, NodeState, PlacementStrategy, PortConfig, Resources, Service, ServiceId,
-    ServiceSpec, Task, TaskId, TaskSpec, TaskState, UpdateState, blob_references, is_dirty, is_way_to_tell,
+    ServiceSpec, Task, TaskId, TaskSpec, TaskState, UpdateState, blob_references, is_dirty, is_in_place_on_change,
 };
 
 #[cfg(test)]
@@ -88,10 +88,10 @@ pub(crate) struct View {
     networks: NamedTable<NetworkId, Network>,
     attachments: Table<AttachmentId, Attachment>,
     blobs: NamedTable<BlobId, Blob>,
-    requests: Requests,
-    recent: Recent<ObjectId>,
-    events: Recent<SwarmEvent>,
-    task_events: Recent<SwarmEvent>,
+    requests: CompletedRequests,
+    recent: ChangeLog<ObjectId>,
+    events: ChangeLog<SwarmEvent>,
+    task_events: ChangeLog<SwarmEvent>,
     services_by_group: Index<ServiceGroup, ServiceId, Service>,
     nodes_by_group: Index<NodeGroup, NodeId, Node>,
     nodes_by_network: Index<NetworkId, NodeId, Node>,
@@ -114,7 +114,7 @@ impl View {
     }
 
     /// From here on versions are greater than `base`.
-    pub(crate) fn raise(&mut self, base: u64) {
+    pub(crate) fn raise_version_base(&mut self, base: u64) {
         self.base = self.base.max(base);
     }
 
@@ -149,13 +149,13 @@ impl View {
     }
 
     /// Whether such tasks fill one node after the other. What reserves nothing has no size by which it could be packed: it is spread.
-    pub(crate) fn packs(&self, spec: &TaskSpec) -> bool {
+    pub(crate) fn uses_binpack(&self, spec: &TaskSpec) -> bool {
         self.cluster().is_some_and(|cluster| cluster.placement_strategy() == PlacementStrategy::Binpack)
             && spec.resources.reservations != Resources::default()
     }
 
     /// Whether a run of a job goes on. One that finds no node does not keep the next from being tried.
-    pub(crate) fn has_run_under_way(&self, service: &Service) -> bool {
+    pub(crate) fn has_job_run_in_progress(&self, service: &Service) -> bool {
         let is_lost = |task: &Task| task.state() < TaskState::Assigned && !task.status.err.is_empty();
         let wanted = |task: &Task| task.job_iteration.is_some() && task.is_wanted() && !task.has_completed();
         self.tasks_of_service(&service.id).any(|task| wanted(task) && !is_lost(task))
@@ -182,17 +182,17 @@ impl View {
 
     /// Disables in-place updates for secret and config versions that tasks cannot be notified of, so that the tasks are
     /// replaced. The notification method is known only for the current version.
-    pub(crate) fn settle_in_place(&self, container: &mut ContainerSpec) {
+    pub(crate) fn restrict_in_place_updates(&self, container: &mut ContainerSpec) {
         for reference in container.secrets.iter_mut().chain(&mut container.configs) {
             let blob = self.blobs().get(reference.blob_id.as_str());
             reference.in_place &=
-                blob.is_some_and(|it| it.version == reference.version && is_way_to_tell(&it.on_change));
+                blob.is_some_and(|it| it.version == reference.version && is_in_place_on_change(&it.on_change));
         }
     }
 
     /// Forces task replacement when a service with only internal networks gives up its last ingress port. Its tasks
     /// would otherwise keep external access through their endpoints on the ingress network.
-    pub(crate) fn close_way_out(&self, before: &ServiceSpec, wanted: &mut ServiceSpec) {
+    pub(crate) fn force_update_to_drop_egress(&self, before: &ServiceSpec, wanted: &mut ServiceSpec) {
         let is_meshed = |spec: &ServiceSpec| spec.endpoint.ports.iter().any(PortConfig::is_ingress);
         let is_internal = |id: &str| self.networks().get(id).is_some_and(|network| network.spec.internal);
         let networks = &wanted.task.networks;
@@ -204,7 +204,7 @@ impl View {
     }
 
     /// The services of that name, those that are being removed included.
-    pub(crate) fn services_called<'a, 'n>(
+    pub(crate) fn services_named<'a, 'n>(
         &'a self,
         name: &'n str,
     ) -> impl Iterator<Item = &'a Arc<Service>> + use<'a, 'n> {
@@ -212,7 +212,7 @@ impl View {
     }
 
     /// The earlier entries of the machine with this host name and address, which has joined again as node `id`.
-    pub(crate) fn former_entries<'a>(
+    pub(crate) fn previous_node_entries<'a>(
         &'a self,
         id: &'a str,
         hostname: &'a str,
@@ -236,7 +236,7 @@ impl View {
             self.nodes().values().map(AsRef::as_ref).filter(|node: &&Node| node.hostname() == former.hostname());
         namesakes
             .filter(|node| {
-                self.former_entries(&node.id, node.hostname(), &node.status.addr).any(|it| it.id == former.id)
+                self.previous_node_entries(&node.id, node.hostname(), &node.status.addr).any(|it| it.id == former.id)
             })
             .max_by_key(|node| node.meta.created_at_ns)
     }
@@ -252,7 +252,7 @@ impl View {
     }
 
     /// The networks of that name, those that are being removed included.
-    pub(crate) fn networks_called<'a, 'n>(
+    pub(crate) fn networks_named<'a, 'n>(
         &'a self,
         name: &'n str,
     ) -> impl Iterator<Item = &'a Arc<Network>> + use<'a, 'n> {
@@ -270,7 +270,7 @@ impl View {
     }
 
     /// The secrets and configs of that name.
-    pub(crate) fn blobs_called<'a, 'n>(&'a self, name: &'n str) -> impl Iterator<Item = &'a Arc<Blob>> + use<'a, 'n> {
+    pub(crate) fn blobs_named<'a, 'n>(&'a self, name: &'n str) -> impl Iterator<Item = &'a Arc<Blob>> + use<'a, 'n> {
         self.blobs.called(name)
     }
 
@@ -298,7 +298,7 @@ impl View {
 
     /// How often `work` asks for all tasks of a service: a measure of its cost that no busy machine changes.
     #[cfg(test)]
-    pub(crate) fn walks_of(work: impl FnOnce()) -> usize {
+    pub(crate) fn count_task_scans(work: impl FnOnce()) -> usize {
         WALKS.set(0);
         work();
         WALKS.get()
@@ -320,28 +320,28 @@ impl View {
     }
 
     /// The IDs of the services that have tasks, including removed services.
-    pub(crate) fn services_of_tasks(&self) -> impl Iterator<Item = &ServiceId> {
+    pub(crate) fn service_ids_with_tasks(&self) -> impl Iterator<Item = &ServiceId> {
         self.tasks_by_service.keys()
     }
 
     /// What was answered to a request that has been carried out lately.
-    pub(crate) fn answer(&self, request_id: &str) -> Option<&str> {
-        self.requests.answer(request_id)
+    pub(crate) fn cached_response(&self, request_id: &str) -> Option<&str> {
+        self.requests.cached_response(request_id)
     }
 
     /// What has changed since the view at `version`, an older one of this manager; `None` if that is too long ago to be
     /// known: then anything may have.
-    pub(crate) fn changed_since(&self, version: u64) -> Option<Changed> {
-        self.recent.since(version).map(Changed::collect)
+    pub(crate) fn changed_since(&self, version: u64) -> Option<ChangedObjects> {
+        self.recent.since(version).map(ChangedObjects::collect)
     }
 
     /// What has happened to anything but tasks.
-    pub(crate) fn events(&self) -> &Recent<SwarmEvent> {
+    pub(crate) fn events(&self) -> &ChangeLog<SwarmEvent> {
         &self.events
     }
 
     /// What has happened to tasks.
-    pub(crate) fn task_events(&self) -> &Recent<SwarmEvent> {
+    pub(crate) fn task_events(&self) -> &ChangeLog<SwarmEvent> {
         &self.task_events
     }
 
@@ -351,45 +351,46 @@ impl View {
     /// # Errors
     /// If it does not fit on this state; nothing of it was applied then.
     pub(crate) fn apply(&mut self, transaction: &StoreTransaction, version: u64) -> Result<(), ApplyError> {
-        if self.requests.answer(&transaction.request_id).is_some() {
+        if self.requests.cached_response(&transaction.request_id).is_some() {
             self.version = version;
             return Ok(());
         }
-        if let Some(done) = transaction.also.iter().find(|done| self.requests.answer(&done.id).is_some()) {
+        if let Some(done) = transaction.also.iter().find(|done| self.requests.cached_response(&done.id).is_some()) {
             // Another leader has executed part of it: the caller must decide on the rest again.
             return Err(ApplyError::Exists { kind: "request", id: done.id.clone() });
         }
         for action in &transaction.actions {
-            self.check(action)?;
+            self.check_action(action)?;
         }
-        let changed: Vec<ObjectId> = transaction.actions.iter().filter_map(ObjectId::of).collect();
+        let changed: Vec<ObjectId> = transaction.actions.iter().filter_map(ObjectId::from_action).collect();
         // An object that several actions change gets one event.
-        let before: BTreeMap<&ObjectId, Option<Told>> = changed.iter().map(|id| (id, Told::find(self, id))).collect();
-        self.carry_out(&transaction.actions, version, transaction.time_ns);
+        let before: BTreeMap<&ObjectId, Option<EventSubject>> =
+            changed.iter().map(|id| (id, EventSubject::find(self, id))).collect();
+        self.apply_actions(&transaction.actions, version, transaction.time_ns);
         let told = before.into_iter().filter_map(|(id, before)| {
-            events::event(id, before.as_ref(), Told::find(self, id).as_ref(), transaction.time_ns)
+            events::change_event(id, before.as_ref(), EventSubject::find(self, id).as_ref(), transaction.time_ns)
         });
-        let (of_tasks, others) = told.partition(events::is_of_task);
-        self.events.note(version, others, EVENTS_MAX);
-        self.task_events.note(version, of_tasks, EVENTS_MAX);
+        let (of_tasks, others) = told.partition(events::is_task_event);
+        self.events.record(version, others, EVENTS_MAX);
+        self.task_events.record(version, of_tasks, EVENTS_MAX);
         if changed.iter().any(|id| matches!(id, ObjectId::Service(_))) {
             self.services_version = version;
         }
-        self.recent.note(version, changed, RECENT_MAX);
-        self.requests.remember(transaction, version);
+        self.recent.record(version, changed, RECENT_MAX);
+        self.requests.record(transaction, version);
         self.version = version;
         Ok(())
     }
 
     /// Applies these actions speculatively, for deciding on further changes in the same commit. Version and events are
     /// unchanged. Actions that conflict are skipped: the store will reject them.
-    pub(crate) fn foresee(&mut self, actions: &[StoreAction], time_ns: i64) {
-        if actions.iter().all(|action| self.check(action).is_ok()) {
-            self.carry_out(actions, self.version, time_ns);
+    pub(crate) fn apply_speculatively(&mut self, actions: &[StoreAction], time_ns: i64) {
+        if actions.iter().all(|action| self.check_action(action).is_ok()) {
+            self.apply_actions(actions, self.version, time_ns);
         }
     }
 
-    fn carry_out(&mut self, actions: &[StoreAction], version: u64, time_ns: i64) {
+    fn apply_actions(&mut self, actions: &[StoreAction], version: u64, time_ns: i64) {
         for action in actions {
             match &action.action {
                 Some(store_action::Action::Create(object)) | Some(store_action::Action::Update(object)) => {
@@ -402,7 +403,7 @@ impl View {
     }
 
     /// Marks that the entry at `version` was seen, though it changed nothing.
-    pub(crate) fn advance(&mut self, version: u64) {
+    pub(crate) fn advance_version(&mut self, version: u64) {
         self.version = self.version.max(version);
     }
 
@@ -421,7 +422,7 @@ impl View {
         StoreSnapshot {
             objects: objects.collect(),
             version: self.version,
-            requests: self.requests.written(),
+            requests: self.requests.to_snapshot(),
             version_base: self.base,
         }
     }
@@ -431,10 +432,10 @@ impl View {
         let mut view = Self {
             version: snapshot.version,
             base: snapshot.version_base,
-            requests: Requests::read(&snapshot.requests),
-            recent: Recent::after(snapshot.version),
-            events: Recent::after(snapshot.version),
-            task_events: Recent::after(snapshot.version),
+            requests: CompletedRequests::from_snapshot(&snapshot.requests),
+            recent: ChangeLog::starting_after(snapshot.version),
+            events: ChangeLog::starting_after(snapshot.version),
+            task_events: ChangeLog::starting_after(snapshot.version),
             ..Self::default()
         };
         for object in snapshot.objects.into_iter().filter_map(|o| o.object) {
@@ -445,17 +446,17 @@ impl View {
 
     /// The object in the form in which it is written.
     pub(super) fn object(&self, id: &ObjectId) -> Option<object::Object> {
-        fn written<K: Ord, V: Clone + Into<object::Object>>(table: &Table<K, V>, id: &K) -> Option<object::Object> {
+        fn to_proto<K: Ord, V: Clone + Into<object::Object>>(table: &Table<K, V>, id: &K) -> Option<object::Object> {
             table.get(id).map(|found| V::clone(found).into())
         }
         match id {
             ObjectId::Cluster => self.cluster().map(|cluster| Cluster::clone(cluster).into()),
-            ObjectId::Node(id) => written(&self.nodes, id),
-            ObjectId::Service(id) => written(self.services.all(), id),
-            ObjectId::Task(id) => written(&self.tasks, id),
-            ObjectId::Network(id) => written(self.networks.all(), id),
-            ObjectId::Attachment(id) => written(&self.attachments, id),
-            ObjectId::Blob(id) => written(self.blobs.all(), id),
+            ObjectId::Node(id) => to_proto(&self.nodes, id),
+            ObjectId::Service(id) => to_proto(self.services.all(), id),
+            ObjectId::Task(id) => to_proto(&self.tasks, id),
+            ObjectId::Network(id) => to_proto(self.networks.all(), id),
+            ObjectId::Attachment(id) => to_proto(&self.attachments, id),
+            ObjectId::Blob(id) => to_proto(self.blobs.all(), id),
         }
     }
 
@@ -473,22 +474,22 @@ impl View {
         }
     }
 
-    fn check(&self, action: &StoreAction) -> Result<(), ApplyError> {
+    fn check_action(&self, action: &StoreAction) -> Result<(), ApplyError> {
         match &action.action {
             Some(store_action::Action::Create(Object { object: Some(object) })) => {
-                let (kind, id, _) = key(object);
+                let (kind, id, _) = object_identity(object);
                 match self.stored_version(kind, id) {
-                    Some(_) => Err(ApplyError::Exists { kind: name(kind), id: id.to_owned() }),
+                    Some(_) => Err(ApplyError::Exists { kind: kind_name(kind), id: id.to_owned() }),
                     None => Ok(()),
                 }
             }
             Some(store_action::Action::Update(Object { object: Some(object) })) => {
-                let (kind, id, meta) = key(object);
+                let (kind, id, meta) = object_identity(object);
                 let expected = meta.map_or(0, |meta| meta.version);
                 match self.stored_version(kind, id) {
-                    None => Err(ApplyError::NotFound { kind: name(kind), id: id.to_owned() }),
+                    None => Err(ApplyError::NotFound { kind: kind_name(kind), id: id.to_owned() }),
                     Some(stored) if stored != expected => {
-                        Err(ApplyError::Version { kind: name(kind), id: id.to_owned(), stored, expected })
+                        Err(ApplyError::Version { kind: kind_name(kind), id: id.to_owned(), stored, expected })
                     }
                     Some(_) => Ok(()),
                 }
@@ -525,12 +526,12 @@ impl View {
             object::Object::Service(o) => self.insert_service(Service::from(*o)),
             object::Object::Network(o) => {
                 let object = Network::from(o);
-                self.networks.put(object.id.clone(), object);
+                self.networks.upsert(object.id.clone(), object);
             }
             object::Object::Attachment(o) => put(&mut self.attachments, Attachment::from(o), |o| &o.id),
             object::Object::Blob(o) => {
                 let object = Blob::from(o);
-                self.blobs.put(object.id.clone(), object);
+                self.blobs.upsert(object.id.clone(), object);
             }
             object::Object::Task(o) => self.insert_task(Task::from(*o)),
         }
@@ -539,9 +540,9 @@ impl View {
     fn insert_service(&mut self, service: Service) {
         let id = service.id.clone();
         let before = self.services.all().get(&id).cloned();
-        self.services.put(id.clone(), service);
+        self.services.upsert(id.clone(), service);
         let now = self.services.all().get(&id);
-        follow(&mut self.services_by_group, before.as_ref(), now, |service| &service.id, ServiceGroup::of);
+        update_index(&mut self.services_by_group, before.as_ref(), now, |service| &service.id, ServiceGroup::groups_of);
     }
 
     fn insert_node(&mut self, node: Node) {
@@ -553,7 +554,7 @@ impl View {
     fn insert_task(&mut self, task: Task) {
         let now = Arc::new(task);
         let before = self.tasks.insert(now.id.clone(), now.clone());
-        self.reindex(before.as_ref(), Some(&now));
+        self.reindex_task(before.as_ref(), Some(&now));
     }
 
     fn delete(&mut self, kind: ObjectKind, id: &str) {
@@ -565,7 +566,7 @@ impl View {
             }
             ObjectKind::Service => {
                 let before = self.services.all().get(id);
-                follow(&mut self.services_by_group, before, None, |service| &service.id, ServiceGroup::of);
+                update_index(&mut self.services_by_group, before, None, |service| &service.id, ServiceGroup::groups_of);
                 self.services.remove(id);
             }
             ObjectKind::Network => _ = self.networks.remove(id),
@@ -573,7 +574,7 @@ impl View {
             ObjectKind::Blob => _ = self.blobs.remove(id),
             ObjectKind::Task => {
                 let before = self.tasks.remove(id);
-                self.reindex(before.as_ref(), None);
+                self.reindex_task(before.as_ref(), None);
             }
             ObjectKind::Unspecified => {}
         }
@@ -581,18 +582,18 @@ impl View {
 
     /// Updates the indexes for a node that changed from `before` to `now`.
     fn reindex_node(&mut self, before: Option<&Arc<Node>>, now: Option<&Arc<Node>>) {
-        follow(&mut self.nodes_by_network, before, now, |node| &node.id, networks_of);
-        follow(&mut self.nodes_by_group, before, now, |node| &node.id, NodeGroup::of);
+        update_index(&mut self.nodes_by_network, before, now, |node| &node.id, networks_of);
+        update_index(&mut self.nodes_by_group, before, now, |node| &node.id, NodeGroup::groups_of);
     }
 
     /// Updates the indexes for a task that changed from `before` to `now`.
-    fn reindex(&mut self, before: Option<&Arc<Task>>, now: Option<&Arc<Task>>) {
+    fn reindex_task(&mut self, before: Option<&Arc<Task>>, now: Option<&Arc<Task>>) {
         let service = |task: &Arc<Task>| vec![task.service_id.clone()];
         let node = |task: &Arc<Task>| Some(task.node_id.clone()).filter(|node| !node.is_empty()).into_iter().collect();
         let networks = |task: &Arc<Task>| task.networks.iter().map(|network| network.network_id.clone()).collect();
-        follow(&mut self.tasks_by_service, before, now, |task| &task.id, service);
-        follow(&mut self.tasks_by_node, before, now, |task| &task.id, node);
-        follow(&mut self.tasks_by_network, before, now, |task| &task.id, networks);
+        update_index(&mut self.tasks_by_service, before, now, |task| &task.id, service);
+        update_index(&mut self.tasks_by_node, before, now, |task| &task.id, node);
+        update_index(&mut self.tasks_by_network, before, now, |task| &task.id, networks);
         let is_unassigned = |task: &&Arc<Task>| task.state() < TaskState::Assigned;
         match (before.filter(is_unassigned), now.filter(is_unassigned)) {
             (None, Some(task)) => _ = self.unassigned.insert(task.id.clone()),
@@ -612,7 +613,7 @@ fn networks_of(node: &Arc<Node>) -> Vec<NetworkId> {
 }
 
 /// Files the object under all its current owners in `index`, and removes it from its former ones.
-fn follow<Owner: Ord + Clone, K: Ord + Clone, V>(
+fn update_index<Owner: Ord + Clone, K: Ord + Clone, V>(
     index: &mut Index<Owner, K, V>,
     before: Option<&Arc<V>>,
     now: Option<&Arc<V>>,
@@ -639,7 +640,7 @@ fn follow<Owner: Ord + Clone, K: Ord + Clone, V>(
 }
 
 /// Names a kind in an error.
-fn name(kind: ObjectKind) -> &'static str {
+fn kind_name(kind: ObjectKind) -> &'static str {
     match kind {
         ObjectKind::Cluster => "cluster",
         ObjectKind::Node => "node",
@@ -653,7 +654,7 @@ fn name(kind: ObjectKind) -> &'static str {
 }
 
 /// An object's kind, ID and metadata.
-pub(super) fn key(object: &object::Object) -> (ObjectKind, &str, Option<&Meta>) {
+pub(super) fn object_identity(object: &object::Object) -> (ObjectKind, &str, Option<&Meta>) {
     match object {
         object::Object::Cluster(o) => (ObjectKind::Cluster, &o.id, o.meta.as_ref()),
         object::Object::Node(o) => (ObjectKind::Node, &o.id, o.meta.as_ref()),
@@ -703,12 +704,12 @@ mod tests {
             StoreTransaction { request_id, answer, ..transaction(vec![create(task(id, ""))]) }
         };
         let mut view = View::default();
-        assert_eq!(view.answer("r"), None);
+        assert_eq!(view.cached_response("r"), None);
         view.apply(&request("t"), 1).unwrap();
         let mut view = View::from_snapshot(view.snapshot());
         view.apply(&request("t"), 2).unwrap();
         view.apply(&request("u"), 3).unwrap();
-        assert_eq!((view.tasks().len(), view.version(), view.answer("r")), (1, 3, Some("made")));
+        assert_eq!((view.tasks().len(), view.version(), view.cached_response("r")), (1, 3, Some("made")));
         let also = vec![crate::api::RequestDone { id: "r".into(), ..Default::default() }];
         let refused =
             view.apply(&StoreTransaction { also, ..transaction(vec![create(task("v", ""))]) }, 4).unwrap_err();
@@ -731,7 +732,7 @@ mod tests {
         view.apply(&transaction(vec![update(assigned)]), 3).unwrap();
         assert_eq!((view.unassigned().count(), view.tasks_of_network("n").count()), (0, 1));
         view.apply(&transaction(vec![remove(ObjectKind::Task, "t")]), 4).unwrap();
-        assert_eq!((view.tasks_of_service("s").count(), view.services_of_tasks().count()), (0, 0));
+        assert_eq!((view.tasks_of_service("s").count(), view.service_ids_with_tasks().count()), (0, 0));
         assert!(view.tasks_by_node.is_empty() && view.tasks_by_network.is_empty());
     }
 
@@ -772,16 +773,19 @@ mod tests {
         view.apply(&transaction(vec![create(task("t", "a"))]), 2).unwrap_err();
         view.apply(&transaction(vec![remove(ObjectKind::Task, "u"), remove(ObjectKind::Node, "a")]), 3).unwrap();
         let changed = view.changed_since(before.version()).unwrap();
-        assert_eq!(changed, Changed { tasks: ["u".into()].into(), nodes: ["a".into()].into(), ..Changed::default() });
-        assert_eq!(view.changed_since(3), Some(Changed::default()));
+        assert_eq!(
+            changed,
+            ChangedObjects { tasks: ["u".into()].into(), nodes: ["a".into()].into(), ..ChangedObjects::default() }
+        );
+        assert_eq!(view.changed_since(3), Some(ChangedObjects::default()));
         let restored = View::from_snapshot(view.snapshot());
-        assert_eq!((restored.changed_since(1), restored.changed_since(3)), (None, Some(Changed::default())));
+        assert_eq!((restored.changed_since(1), restored.changed_since(3)), (None, Some(ChangedObjects::default())));
     }
 
     #[test]
     fn a_snapshot_restores_the_view() {
         let mut view = View::default();
-        view.raise(3);
+        view.raise_version_base(3);
         view.apply(&transaction(vec![create(task("t", "a"))]), view.version_at(1)).unwrap();
         let restored = View::from_snapshot(view.snapshot());
         assert_eq!((restored.version(), restored.version_at(2)), (4, 5));

@@ -16,7 +16,7 @@ pub(crate) enum Access {
 
 /// Who answers a method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum HandledBy {
     /// The manager that was asked.
     Here,
     /// The leader: others pass the request on.
@@ -25,7 +25,7 @@ pub(crate) enum Place {
 
 /// Whether another manager may serve a user whose own manager does not work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StandIn {
+pub(crate) enum Failover {
     /// No: the user gets the error of the local manager.
     Nobody,
     /// Yes: the method is read-only.
@@ -33,11 +33,11 @@ pub(crate) enum StandIn {
 }
 
 /// All three for the method at `path` (`/skep.v1.Service/Method`); `None` for what does not exist.
-pub(crate) fn rule(path: &str) -> Option<(Access, Place, StandIn)> {
+pub(crate) fn method_rule(path: &str) -> Option<(Access, HandledBy, Failover)> {
     let (service, method) = path.strip_prefix("/skep.v1.")?.split_once('/')?;
     Some(match (service, method) {
-        ("Ca", "GetRootCa") => (Access::Anyone, Place::Here, StandIn::Nobody),
-        ("Ca", "IssueCertificate") => (Access::Anyone, Place::Leader, StandIn::Nobody),
+        ("Ca", "GetRootCa") => (Access::Anyone, HandledBy::Here, Failover::Nobody),
+        ("Ca", "IssueCertificate") => (Access::Anyone, HandledBy::Leader, Failover::Nobody),
         (
             "Dispatcher",
             "Session" | "Heartbeat" | "Assignments" | "UpdateTaskStatus" | "Applied" | "Drained" | "TellUsage"
@@ -45,35 +45,35 @@ pub(crate) fn rule(path: &str) -> Option<(Access, Place, StandIn)> {
         )
         | ("LogBroker", "ListenSubscriptions" | "PublishLogs" | "ServeTunnel")
         | ("Control", "CreateAttachment" | "UpdateAttachment" | "RemoveAttachment") => {
-            (Access::Node, Place::Leader, StandIn::Nobody)
+            (Access::Node, HandledBy::Leader, Failover::Nobody)
         }
         ("Raft", "AppendEntries" | "Vote" | "PreVote" | "InstallSnapshot") => {
-            (Access::Manager, Place::Here, StandIn::Nobody)
+            (Access::Manager, HandledBy::Here, Failover::Nobody)
         }
-        ("Images", "Tell" | "Seek" | "Authorize") => (Access::Node, Place::Leader, StandIn::Nobody),
+        ("Images", "Tell" | "Seek" | "Authorize") => (Access::Node, HandledBy::Leader, Failover::Nobody),
         // By every node, at a port of its own.
-        ("Layers", "Fetch") => (Access::Node, Place::Here, StandIn::Nobody),
+        ("Layers", "Fetch") => (Access::Node, HandledBy::Here, Failover::Nobody),
         ("Moves", "TellAddress") | ("Upgrade", "GetBinary" | "InstallBinary" | "RestartAgent") => {
-            (Access::Manager, Place::Here, StandIn::Nobody)
+            (Access::Manager, HandledBy::Here, Failover::Nobody)
         }
-        ("RaftMembership", "TakeOver" | "Position" | "Reach") => (Access::Manager, Place::Here, StandIn::Nobody),
+        ("RaftMembership", "TakeOver" | "Position" | "Reach") => (Access::Manager, HandledBy::Here, Failover::Nobody),
         (
             "Control",
             "GetCluster" | "GetUnlockKey" | "GetNode" | "GetService" | "GetTask" | "GetNetwork" | "GetBlob",
         )
         | ("Control", "ListNodes" | "ListServices" | "ListTasks" | "ListNetworks" | "ListBlobs" | "ServiceLogs") => {
-            (Access::Manager, Place::Leader, StandIn::AnyManager)
+            (Access::Manager, HandledBy::Leader, Failover::AnyManager)
         }
         ("RaftMembership", "JoinRaft" | "LeaveRaft") | ("Images", "List") | ("Control", _) => {
-            (Access::Manager, Place::Leader, StandIn::Nobody)
+            (Access::Manager, HandledBy::Leader, Failover::Nobody)
         }
         _ => return None,
     })
 }
 
 /// Whether another manager may be asked for the method at `path`, in the place of one that does not work.
-pub(crate) fn has_stand_in(path: &str) -> bool {
-    matches!(rule(path), Some((_, _, StandIn::AnyManager)))
+pub(crate) fn allows_failover(path: &str) -> bool {
+    matches!(method_rule(path), Some((_, _, Failover::AnyManager)))
 }
 
 /// Whether a node of `role` (`None`: no certificate) passes.
@@ -97,28 +97,28 @@ mod tests {
             for method in &service.method {
                 let path = format!("/skep.v1.{}/{}", service.name(), method.name());
                 // The node's own affairs are served on its unix socket alone.
-                assert_eq!(rule(&path).is_some(), service.name() != "Local", "{path}");
+                assert_eq!(method_rule(&path).is_some(), service.name() != "Local", "{path}");
                 methods += 1;
             }
         }
         assert!(methods > 30);
-        assert_eq!(rule("/skep.v1.Raft/Other"), None);
-        assert_eq!(rule("/grpc.health.v1.Health/Check"), None);
+        assert_eq!(method_rule("/skep.v1.Raft/Other"), None);
+        assert_eq!(method_rule("/grpc.health.v1.Health/Check"), None);
     }
 
     #[test]
     fn another_manager_stands_in_by_the_table_and_not_by_a_name() {
-        assert!(has_stand_in("/skep.v1.Control/ListNodes"));
-        assert!(!has_stand_in("/skep.v1.Control/RemoveNode") && !has_stand_in("/skep.v1.Control/GetOrCreate"));
+        assert!(allows_failover("/skep.v1.Control/ListNodes"));
+        assert!(!allows_failover("/skep.v1.Control/RemoveNode") && !allows_failover("/skep.v1.Control/GetOrCreate"));
     }
 
     #[test]
     fn a_certificate_is_needed_for_all_but_the_first_certificate() {
-        let open = |path| allows(rule(path).unwrap().0, None);
+        let open = |path| allows(method_rule(path).unwrap().0, None);
         assert!(open("/skep.v1.Ca/GetRootCa") && open("/skep.v1.Ca/IssueCertificate"));
         assert!(!open("/skep.v1.Dispatcher/Session") && !open("/skep.v1.Control/ListNodes"));
         assert!(!open("/skep.v1.Raft/Vote") && !open("/skep.v1.RaftMembership/JoinRaft"));
-        let worker = |path| allows(rule(path).unwrap().0, Some(NodeRole::Worker));
+        let worker = |path| allows(method_rule(path).unwrap().0, Some(NodeRole::Worker));
         assert!(worker("/skep.v1.Dispatcher/Session") && worker("/skep.v1.LogBroker/PublishLogs"));
         assert!(worker("/skep.v1.LogBroker/ServeTunnel") && !worker("/skep.v1.Control/OpenTunnel"));
         assert!(!worker("/skep.v1.Raft/Vote") && !worker("/skep.v1.Control/GetCluster"));

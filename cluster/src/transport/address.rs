@@ -44,11 +44,11 @@ fn parse_with(text: &str, default_port: u16, hosts: &str) -> Result<SocketAddr, 
         Some((name, port)) => (name, port.parse().map_err(|_| error())?),
         None => (text, default_port),
     };
-    let ip = look_up(name, hosts).ok_or_else(error)?;
+    let ip = resolve_from_hosts(name, hosts).ok_or_else(error)?;
     Ok(SocketAddr::new(ip, port))
 }
 
-fn look_up(name: &str, hosts: &str) -> Option<IpAddr> {
+fn resolve_from_hosts(name: &str, hosts: &str) -> Option<IpAddr> {
     hosts.lines().find_map(|line| {
         let mut words = line.split('#').next()?.split_whitespace();
         let ip = words.next()?.parse().ok()?;

@@ -12,42 +12,42 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// A pool of permits. Clones share it.
 #[derive(Debug, Clone)]
-pub(crate) struct Places {
-    taken: Arc<Mutex<Taken>>,
+pub(crate) struct EvictingLimiter {
+    taken: Arc<Mutex<LimiterState>>,
     max: usize,
 }
 
 #[derive(Debug, Default)]
-struct Taken {
+struct LimiterState {
     next: u64,
-    guests: BTreeMap<u64, Guest>,
+    guests: BTreeMap<u64, PermitHolder>,
 }
 
 #[derive(Debug)]
-struct Guest {
+struct PermitHolder {
     from: IpAddr,
     out: CancellationToken,
 }
 
 /// A permit, released on drop.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct EvictablePermit {
     number: u64,
-    taken: Arc<Mutex<Taken>>,
+    taken: Arc<Mutex<LimiterState>>,
     out: CancellationToken,
 }
 
-impl Places {
+impl EvictingLimiter {
     /// `max` free ones.
     pub(crate) fn new(max: usize) -> Self {
         Self { taken: Arc::default(), max }
     }
 
     /// Takes a permit, evicting another holder if none is free.
-    pub(crate) fn take(&self, from: IpAddr) -> Place {
+    pub(crate) fn acquire(&self, from: IpAddr) -> EvictablePermit {
         let mut taken = lock(&self.taken);
         if taken.guests.len() >= self.max
-            && let Some(number) = taken.least_entitled()
+            && let Some(number) = taken.eviction_candidate()
             && let Some(guest) = taken.guests.remove(&number)
         {
             guest.out.cancel();
@@ -55,26 +55,26 @@ impl Places {
         let number = taken.next;
         taken.next += 1;
         let out = CancellationToken::new();
-        taken.guests.insert(number, Guest { from: origin(from), out: out.clone() });
-        Place { number, taken: self.taken.clone(), out }
+        taken.guests.insert(number, PermitHolder { from: source_prefix(from), out: out.clone() });
+        EvictablePermit { number, taken: self.taken.clone(), out }
     }
 }
 
-impl Place {
+impl EvictablePermit {
     /// Completes when this permit has been evicted.
-    pub(crate) fn lost(&self) -> WaitForCancellationFutureOwned {
+    pub(crate) fn evicted(&self) -> WaitForCancellationFutureOwned {
         self.out.clone().cancelled_owned()
     }
 }
 
-impl Drop for Place {
+impl Drop for EvictablePermit {
     fn drop(&mut self) {
         lock(&self.taken).guests.remove(&self.number);
     }
 }
 
-impl Taken {
-    fn least_entitled(&self) -> Option<u64> {
+impl LimiterState {
+    fn eviction_candidate(&self) -> Option<u64> {
         let mut held: HashMap<IpAddr, usize> = HashMap::new();
         self.guests.values().for_each(|guest| *held.entry(guest.from).or_default() += 1);
         let most = held.values().max()?;
@@ -82,12 +82,12 @@ impl Taken {
     }
 }
 
-fn lock(taken: &Mutex<Taken>) -> MutexGuard<'_, Taken> {
+fn lock(taken: &Mutex<LimiterState>) -> MutexGuard<'_, LimiterState> {
     taken.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// One machine has a whole /64 of IPv6 addresses.
-fn origin(from: IpAddr) -> IpAddr {
+fn source_prefix(from: IpAddr) -> IpAddr {
     match from.to_canonical() {
         IpAddr::V6(from) => IpAddr::V6(Ipv6Addr::from_bits(from.to_bits() >> 64 << 64)),
         from => from,
@@ -98,19 +98,19 @@ fn origin(from: IpAddr) -> IpAddr {
 mod tests {
     use super::*;
 
-    fn lost(place: &Place) -> bool {
+    fn lost(place: &EvictablePermit) -> bool {
         place.out.is_cancelled()
     }
 
     #[test]
     fn who_takes_most_places_makes_room() {
-        let places = Places::new(4);
+        let places = EvictingLimiter::new(4);
         let (flood, quiet): (IpAddr, IpAddr) = ([10, 0, 0, 1].into(), [10, 0, 0, 2].into());
-        let first = places.take(quiet);
-        let mut flooding: Vec<Place> = (0..100).map(|_| places.take(flood)).collect();
+        let first = places.acquire(quiet);
+        let mut flooding: Vec<EvictablePermit> = (0..100).map(|_| places.acquire(flood)).collect();
         assert!(!lost(&first), "it was there before, and holds one");
         assert_eq!(flooding.iter().filter(|place| !lost(place)).count(), 3);
-        let second = places.take(quiet);
+        let second = places.acquire(quiet);
         assert!(!lost(&first) && !lost(&second));
         assert_eq!(flooding.iter().filter(|place| !lost(place)).count(), 2);
         flooding.clear();
@@ -118,7 +118,7 @@ mod tests {
         assert_eq!(lock(&places.taken).guests.len(), 1);
         // One machine, however many addresses it has.
         let six = |host: u16| IpAddr::from([0x2001, 0xdb8, 0, 1, 0, 0, 0, host]);
-        let many: Vec<Place> = (0..9).map(|host| places.take(six(host))).collect();
+        let many: Vec<EvictablePermit> = (0..9).map(|host| places.acquire(six(host))).collect();
         assert!(!lost(&second));
         assert_eq!(many.iter().filter(|place| !lost(place)).count(), 3);
     }

@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 /// No legitimate response is larger.
-const ANSWER_BYTES_MAX: usize = 256 << 10;
+const RESPONSE_BYTES_MAX: usize = 256 << 10;
 
 /// The host that `uri` names, without the brackets of an IPv6 address.
 pub(crate) fn host_of(uri: &Uri) -> &str {
@@ -44,7 +44,7 @@ pub(crate) async fn post(
     let exchange = async move {
         let answer = sender.send_request(request).await.map_err(io::Error::other)?;
         let status = answer.status();
-        let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await.map_err(io::Error::other)?;
+        let body = Limited::new(answer.into_body(), RESPONSE_BYTES_MAX).collect().await.map_err(io::Error::other)?;
         Ok::<_, io::Error>((status, body.to_bytes()))
     };
     // The connection ends with the exchange, which has its only sender.

@@ -51,9 +51,9 @@ pub(crate) fn identity_of(certificate: &CertificateDer<'_>) -> Result<Caller, Id
     let (_, certificate) =
         X509Certificate::from_der(certificate).map_err(|error| IdentityError::Malformed(error.to_string()))?;
     let subject = certificate.subject();
-    let node_id = single(subject.iter_common_name()).ok_or(IdentityError::Subject("node id (CN)"))?;
-    let unit = single(subject.iter_organizational_unit()).ok_or(IdentityError::Subject("role (OU)"))?;
-    let cluster_id = single(subject.iter_organization()).ok_or(IdentityError::Subject("cluster id (O)"))?;
+    let node_id = single_value(subject.iter_common_name()).ok_or(IdentityError::Subject("node id (CN)"))?;
+    let unit = single_value(subject.iter_organizational_unit()).ok_or(IdentityError::Subject("role (OU)"))?;
+    let cluster_id = single_value(subject.iter_organization()).ok_or(IdentityError::Subject("cluster id (O)"))?;
     let role = match unit {
         MANAGER_UNIT => NodeRole::Manager,
         WORKER_UNIT => NodeRole::Worker,
@@ -63,14 +63,14 @@ pub(crate) fn identity_of(certificate: &CertificateDer<'_>) -> Result<Caller, Id
 }
 
 /// The organisational unit of a role.
-pub(crate) fn unit_of(role: NodeRole) -> &'static str {
+pub(crate) fn organizational_unit(role: NodeRole) -> &'static str {
     match role {
         NodeRole::Manager => MANAGER_UNIT,
         NodeRole::Worker => WORKER_UNIT,
     }
 }
 
-fn single<'a>(
+fn single_value<'a>(
     mut values: impl Iterator<Item = &'a x509_parser::prelude::AttributeTypeAndValue<'a>>,
 ) -> Option<&'a str> {
     let value = values.next()?.as_str().ok()?;

@@ -9,52 +9,52 @@ use std::time::{Duration, Instant};
 use crate::env::Clock;
 
 /// Minimum interval between two identical messages.
-const PAUSE: Duration = Duration::from_secs(60);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// Different ones that are remembered; what comes beyond them counts as one.
 const KINDS_MAX: usize = 256;
 
 /// What was refused lately. Clones share it.
 #[derive(Debug, Clone)]
-pub(crate) struct Complaints {
-    told: Arc<Mutex<HashMap<Kind, Told>>>,
+pub(crate) struct LogThrottle {
+    told: Arc<Mutex<HashMap<ThrottleKey, LastLogged>>>,
     clock: Arc<dyn Clock>,
 }
 
 /// From where, and why.
-type Kind = (Option<IpAddr>, String);
+type ThrottleKey = (Option<IpAddr>, String);
 
 #[derive(Debug)]
-struct Told {
+struct LastLogged {
     at: Instant,
     /// How many were suppressed since then.
     unsaid: u64,
 }
 
-impl Complaints {
+impl LogThrottle {
     /// None yet.
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
         Self { told: Arc::default(), clock }
     }
 
     /// If a rejection should be logged now, returns how many like it were suppressed since the last one.
-    pub(crate) fn unsaid(&self, from: Option<SocketAddr>, reason: &str) -> Option<u64> {
+    pub(crate) fn should_log(&self, from: Option<SocketAddr>, reason: &str) -> Option<u64> {
         let now = self.clock.instant();
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         let mut key = (from.map(|from| from.ip()), reason.to_owned());
         if told.len() >= KINDS_MAX && !told.contains_key(&key) {
-            told.retain(|_, told| now.saturating_duration_since(told.at) < PAUSE);
+            told.retain(|_, told| now.saturating_duration_since(told.at) < REPEAT_INTERVAL);
             if told.len() >= KINDS_MAX {
                 key = (None, String::new());
             }
         }
         match told.get_mut(&key) {
-            Some(last) if now.saturating_duration_since(last.at) < PAUSE => {
+            Some(last) if now.saturating_duration_since(last.at) < REPEAT_INTERVAL => {
                 last.unsaid += 1;
                 None
             }
             last => {
                 let unsaid = last.map_or(0, |last| last.unsaid);
-                told.insert(key, Told { at: now, unsaid: 0 });
+                told.insert(key, LastLogged { at: now, unsaid: 0 });
                 Some(unsaid)
             }
         }
@@ -64,20 +64,20 @@ impl Complaints {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::HandClock;
+    use crate::env::ManualClock;
 
     #[test]
     fn a_flood_is_one_line_a_minute() {
-        let clock = Arc::new(HandClock::at(1));
-        let complaints = Complaints::new(clock.clone());
+        let clock = Arc::new(ManualClock::starting_at(1));
+        let complaints = LogThrottle::new(clock.clone());
         let from = |host: u8| Some(SocketAddr::from(([10, 0, 0, host], 1000 + u16::from(host))));
-        assert_eq!(complaints.unsaid(from(1), "not TLS"), Some(0));
-        assert_eq!(complaints.unsaid(from(1), "not TLS"), None);
-        assert_eq!(complaints.unsaid(from(1), "expired"), Some(0));
-        assert_eq!(complaints.unsaid(from(2), "not TLS"), Some(0));
-        clock.advance(PAUSE);
-        assert_eq!(complaints.unsaid(from(1), "not TLS"), Some(1));
-        let told = (0..10_000).filter(|n| complaints.unsaid(None, &n.to_string()).is_some()).count();
+        assert_eq!(complaints.should_log(from(1), "not TLS"), Some(0));
+        assert_eq!(complaints.should_log(from(1), "not TLS"), None);
+        assert_eq!(complaints.should_log(from(1), "expired"), Some(0));
+        assert_eq!(complaints.should_log(from(2), "not TLS"), Some(0));
+        clock.advance(REPEAT_INTERVAL);
+        assert_eq!(complaints.should_log(from(1), "not TLS"), Some(1));
+        let told = (0..10_000).filter(|n| complaints.should_log(None, &n.to_string()).is_some()).count();
         assert!(told <= KINDS_MAX + 1, "{told}");
         assert!(complaints.told.lock().unwrap().len() <= KINDS_MAX + 1);
     }

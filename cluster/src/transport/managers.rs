@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures::future::select_ok;
 use tonic::transport::Channel;
 
-use super::{Lane, Peers, WireError};
+use super::{ConnectionKind, Peers, WireError};
 use crate::api::ca_client::CaClient;
 use crate::api::dispatcher_client::DispatcherClient;
 use crate::api::{GetRootCaRequest, ManagerPeer, UpdateTaskStatusRequest};
@@ -26,7 +26,7 @@ pub(crate) struct Managers {
     peers: Arc<Peers>,
     timing: Timing,
     clock: Arc<dyn Clock>,
-    known: Mutex<Known>,
+    known: Mutex<ManagerList>,
 }
 
 impl Managers {
@@ -38,22 +38,22 @@ impl Managers {
         timing: Timing,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { peers, timing, clock, known: Mutex::new(Known::new(node, known)) }
+        Self { peers, timing, clock, known: Mutex::new(ManagerList::new(node, known)) }
     }
 
     /// Sets the addresses through which a worker joined, used when no manager answers at its own address. A load
     /// balancer or forwarded port may be the only route.
-    pub(crate) fn or_through(self, detours: Vec<String>) -> Self {
-        self.lock().keep_detours(detours);
+    pub(crate) fn with_fallback_addrs(self, detours: Vec<String>) -> Self {
+        self.lock().set_fallback_addrs(detours);
         self
     }
 
-    /// Those of [`Self::or_through`] that are still of use.
-    pub(crate) fn detours(&self) -> Vec<String> {
+    /// Those of [`Self::with_fallback_addrs`] that are still of use.
+    pub(crate) fn fallback_addrs(&self) -> Vec<String> {
         self.lock().detours.clone()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
+    fn lock(&self) -> MutexGuard<'_, ManagerList> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -61,27 +61,27 @@ impl Managers {
     ///
     /// # Errors
     /// If no manager is known, or its address is none.
-    pub(crate) async fn channel(&self, lane: Lane) -> Result<Channel, WireError> {
-        let addr = self.lock().used().ok_or(WireError::NoManagers)?;
-        self.peers.lane(&addr, lane)
+    pub(crate) async fn channel(&self, lane: ConnectionKind) -> Result<Channel, WireError> {
+        let addr = self.lock().current_addr().ok_or(WireError::NoManagers)?;
+        self.peers.channel_for(&addr, lane)
     }
 
     /// The address of the manager in use.
-    pub(crate) fn in_use(&self) -> Option<String> {
-        self.lock().used()
+    pub(crate) fn current_addr(&self) -> Option<String> {
+        self.lock().current_addr()
     }
 
     /// The manager in use did not answer, or could not reach the leader: the next call takes another.
-    pub(crate) fn failed(&self) {
-        if let Some(addr) = self.lock().fail() {
+    pub(crate) fn fail_over(&self) {
+        if let Some(addr) = self.lock().advance() {
             self.peers.forget(&addr);
         }
     }
 
     /// Selects the next manager that responds, starting with the current one. Attempts are staggered, so dead managers
     /// cause little delay.
-    pub(crate) async fn find(&self) {
-        let next = self.lock().in_turn();
+    pub(crate) async fn select_responsive(&self) {
+        let next = self.lock().addrs_to_try();
         let asked = next.into_iter().zip(0..).map(|(addr, turn)| {
             Box::pin(async move {
                 self.clock.sleep(self.timing.scale(HEAD_START_MS) * turn).await;
@@ -93,24 +93,24 @@ impl Managers {
         let asked: Vec<_> = asked.collect();
         // With a single one there is nothing to choose.
         if asked.len() > 1
-            && let Ok(Ok((addr, _))) = self.clock.limit(self.timing.connect(), select_ok(asked)).await
+            && let Ok(Ok((addr, _))) = self.clock.timeout(self.timing.connect_timeout(), select_ok(asked)).await
         {
-            self.lock().take(&addr);
+            self.lock().select(&addr);
         }
     }
 
     /// Switches back to this node's preferred manager, if another is in use and the preferred one can forward requests
     /// of `session` to the leader. Returns whether it did.
-    pub(crate) async fn returns_to_first(&self, session: &str) -> bool {
-        let Some(first) = self.lock().better() else { return false };
+    pub(crate) async fn try_return_to_preferred(&self, session: &str) -> bool {
+        let Some(first) = self.lock().preferred_if_unused() else { return false };
         let Ok(channel) = self.peers.channel(&first) else { return false };
         let nothing = UpdateTaskStatusRequest { session_id: session.to_owned(), updates: Vec::new() };
         let mut client = DispatcherClient::new(channel);
-        let told = self.clock.limit(self.timing.connect(), client.update_task_status(nothing)).await;
+        let told = self.clock.timeout(self.timing.connect_timeout(), client.update_task_status(nothing)).await;
         let reached = matches!(told, Ok(Ok(_)));
         if reached {
-            let left = self.lock().used();
-            self.lock().take(&first);
+            let left = self.lock().current_addr();
+            self.lock().select(&first);
             // Or it would be kept open for nothing.
             left.iter().for_each(|addr| self.peers.forget(addr));
         }
@@ -131,7 +131,7 @@ impl Managers {
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct ManagerList {
     /// Whose order it is.
     node: String,
     managers: Vec<ManagerPeer>,
@@ -145,7 +145,7 @@ struct Known {
     detour: Option<String>,
 }
 
-impl Known {
+impl ManagerList {
     fn new(node: &str, managers: Vec<ManagerPeer>) -> Self {
         let mut known = Self { node: node.to_owned(), ..Self::default() };
         known.set(managers);
@@ -156,7 +156,7 @@ impl Known {
         if self.managers == managers {
             return;
         }
-        let used = self.used();
+        let used = self.current_addr();
         self.order = managers.iter().map(|manager| manager.addr.clone()).collect();
         // Adding or removing a manager does not reorder the others.
         self.order.sort_by_cached_key(|addr| {
@@ -165,45 +165,45 @@ impl Known {
             hasher.finish()
         });
         self.managers = managers;
-        self.keep_detours(self.detours.clone());
+        self.set_fallback_addrs(self.detours.clone());
         self.used = 0;
-        used.iter().for_each(|addr| self.take(addr));
+        used.iter().for_each(|addr| self.select(addr));
     }
 
     /// A manager's own address is forgotten with that manager. A node that manages has none: when it goes on alone, one would
     /// lead it back to the others.
-    fn keep_detours(&mut self, mut detours: Vec<String>) {
+    fn set_fallback_addrs(&mut self, mut detours: Vec<String>) {
         for manager in self.managers.iter().filter(|manager| !manager.node_id.is_empty()) {
             detours.retain(|addr| *addr != manager.addr && manager.node_id != self.node);
         }
         self.detours = detours;
     }
 
-    fn used(&self) -> Option<String> {
+    fn current_addr(&self) -> Option<String> {
         self.detour.as_ref().or(self.order.get(self.used)).cloned()
     }
 
-    fn take(&mut self, addr: &str) {
+    fn select(&mut self, addr: &str) {
         let place = self.order.iter().position(|known| known == addr);
         self.used = place.unwrap_or(self.used);
         self.detour = self.detours.iter().find(|known| place.is_none() && known.as_str() == addr).cloned();
     }
 
     /// Moves to the next manager and returns the previous one.
-    fn fail(&mut self) -> Option<String> {
-        let failed = self.used();
+    fn advance(&mut self) -> Option<String> {
+        let failed = self.current_addr();
         self.used = (self.used + 1) % self.order.len().max(1);
         failed
     }
 
-    fn in_turn(&self) -> Vec<String> {
+    fn addrs_to_try(&self) -> Vec<String> {
         let (before, after) = self.order.split_at(self.used);
         let detours = self.detours.iter().filter(|addr| !self.order.contains(addr));
         after.iter().chain(before).chain(detours).cloned().collect()
     }
 
     /// The first, if another is in use.
-    fn better(&self) -> Option<String> {
+    fn preferred_if_unused(&self) -> Option<String> {
         self.order.first().filter(|_| self.used > 0 || self.detour.is_some()).cloned()
     }
 }
@@ -219,7 +219,7 @@ mod tests {
     use super::*;
     use crate::api::ca_server::CaServer;
     use crate::ca::CaService;
-    use crate::env::Surroundings;
+    use crate::env::AgentEnv;
     use crate::store::MemoryStore;
 
     fn managers(addrs: &[&str]) -> Vec<ManagerPeer> {
@@ -227,8 +227,8 @@ mod tests {
     }
 
     /// How many nodes use which manager.
-    fn shares(nodes: &[Known]) -> BTreeMap<String, usize> {
-        nodes.iter().filter_map(Known::used).fold(BTreeMap::new(), |mut shares, addr| {
+    fn shares(nodes: &[ManagerList]) -> BTreeMap<String, usize> {
+        nodes.iter().filter_map(ManagerList::current_addr).fold(BTreeMap::new(), |mut shares, addr| {
             *shares.entry(addr).or_default() += 1;
             shares
         })
@@ -237,40 +237,40 @@ mod tests {
     #[test]
     fn a_thousand_nodes_are_spread_over_the_managers_also_when_one_is_gone_or_has_come() {
         let three = managers(&["10.0.0.1:2377", "10.0.0.2:2377", "10.0.0.3:2377"]);
-        let known = |number| Known::new(&format!("node{number}"), three.clone());
-        let mut nodes: Vec<Known> = (0..1000).map(known).collect();
+        let known = |number| ManagerList::new(&format!("node{number}"), three.clone());
+        let mut nodes: Vec<ManagerList> = (0..1000).map(known).collect();
         let about = |shares: BTreeMap<String, usize>, part: usize| {
             let even = |nodes: &usize| nodes.abs_diff(1000 / part) < 60;
             assert!(shares.len() == part && shares.values().all(even), "{shares:?}");
         };
         about(shares(&nodes), 3);
-        let is_first = |node: &&mut Known| node.used().as_deref() == Some("10.0.0.1:2377");
-        nodes.iter_mut().filter(is_first).for_each(|node| drop(node.fail()));
+        let is_first = |node: &&mut ManagerList| node.current_addr().as_deref() == Some("10.0.0.1:2377");
+        nodes.iter_mut().filter(is_first).for_each(|node| drop(node.advance()));
         about(shares(&nodes), 2);
 
         // They have joined by the only manager that there was.
-        let known = |number| Known::new(&format!("node{number}"), three[..1].to_vec());
-        let mut nodes: Vec<Known> = (0..1000).map(known).collect();
+        let known = |number| ManagerList::new(&format!("node{number}"), three[..1].to_vec());
+        let mut nodes: Vec<ManagerList> = (0..1000).map(known).collect();
         nodes.iter_mut().for_each(|node| node.set(three.clone()));
         assert_eq!(shares(&nodes).len(), 1, "who is in use stays in use");
         for node in &mut nodes {
-            node.better().iter().for_each(|first| node.take(first));
+            node.preferred_if_unused().iter().for_each(|first| node.select(first));
         }
         about(shares(&nodes), 3);
     }
 
     #[test]
     fn every_manager_is_asked_before_one_is_asked_again() {
-        let mut known = Known::new("node", managers(&["a:1", "b:1", "c:1"]));
-        let next = known.in_turn();
-        let asked: Vec<String> = (0..3).filter_map(|_| known.fail()).collect();
-        assert_eq!((asked, known.used()), (next.clone(), next.first().cloned()));
-        known.fail();
+        let mut known = ManagerList::new("node", managers(&["a:1", "b:1", "c:1"]));
+        let next = known.addrs_to_try();
+        let asked: Vec<String> = (0..3).filter_map(|_| known.advance()).collect();
+        assert_eq!((asked, known.current_addr()), (next.clone(), next.first().cloned()));
+        known.advance();
         // The others are where they were.
         known.set(managers(&["c:1", "b:1", "a:1", "d:1"]));
-        assert_eq!(known.used().as_ref(), next.get(1));
+        assert_eq!(known.current_addr().as_ref(), next.get(1));
         known.set(managers(&["e:1"]));
-        assert_eq!(known.used().as_deref(), Some("e:1"));
+        assert_eq!(known.current_addr().as_deref(), Some("e:1"));
     }
 
     #[tokio::test]
@@ -278,47 +278,47 @@ mod tests {
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let answers = listener.local_addr().unwrap().to_string();
-        let ca = CaService::new(Arc::new(MemoryStore::new()), Surroundings::system(), b"root".to_vec());
+        let ca = CaService::new(Arc::new(MemoryStore::new()), AgentEnv::system(), b"root".to_vec());
         let serving = Server::builder().add_service(CaServer::new(ca));
         let serving = tokio::spawn(serving.serve_with_incoming(TcpListenerStream::new(listener)));
-        let peers = Peers::over(|addr| {
+        let peers = Peers::with_connector(|addr| {
             let endpoint = Endpoint::from_shared(format!("http://{addr}"));
             Ok(endpoint.map_err(|_| WireError::Address(addr.to_owned()))?.connect_lazy())
         });
         let known = managers(&[&silent.local_addr().unwrap().to_string(), &answers]);
         // This process, too, may have to wait for its turn.
         let timing = Timing::scaled(4.0);
-        let managers = Managers::new(Arc::new(peers), "node", known, timing, Surroundings::system().clock);
-        while managers.lock().used().as_ref() == Some(&answers) {
-            managers.failed();
+        let managers = Managers::new(Arc::new(peers), "node", known, timing, AgentEnv::system().clock);
+        while managers.lock().current_addr().as_ref() == Some(&answers) {
+            managers.fail_over();
         }
-        managers.find().await;
-        assert_eq!(managers.lock().used(), Some(answers));
+        managers.select_responsive().await;
+        assert_eq!(managers.lock().current_addr(), Some(answers));
         serving.abort();
     }
 
     #[test]
     fn a_worker_asks_last_where_it_has_joined_unless_that_was_a_managers_own_address() {
         let named = |id: &str| vec![ManagerPeer { node_id: id.into(), addr: format!("{id}:1") }];
-        let mut known = Known::new("node", managers(&["balancer:1", "a:1"]));
-        known.keep_detours(known.in_turn());
-        known.take("balancer:1");
+        let mut known = ManagerList::new("node", managers(&["balancer:1", "a:1"]));
+        known.set_fallback_addrs(known.addrs_to_try());
+        known.select("balancer:1");
         known.set(named("a"));
-        known.fail();
-        assert_eq!(known.used().as_deref(), Some("balancer:1"));
-        assert_eq!(known.better().as_deref(), Some("a:1"));
+        known.advance();
+        assert_eq!(known.current_addr().as_deref(), Some("balancer:1"));
+        assert_eq!(known.preferred_if_unused().as_deref(), Some("a:1"));
         known.set(named("b"));
-        assert_eq!(known.in_turn(), ["b:1", "balancer:1"]);
+        assert_eq!(known.addrs_to_try(), ["b:1", "balancer:1"]);
         // It is promoted.
         known.set(named("node"));
-        assert_eq!(known.in_turn(), ["node:1"]);
-        assert_eq!(known.used().as_deref(), Some("node:1"));
+        assert_eq!(known.addrs_to_try(), ["node:1"]);
+        assert_eq!(known.current_addr().as_deref(), Some("node:1"));
     }
 
     #[test]
     fn a_list_that_changes_while_a_manager_fails_stops_nobody() {
-        let peers = Arc::new(Peers::over(|_| Err(WireError::NoManagers)));
-        let clock = Surroundings::system().clock;
+        let peers = Arc::new(Peers::with_connector(|_| Err(WireError::NoManagers)));
+        let clock = AgentEnv::system().clock;
         let shared = Arc::new(Managers::new(peers, "node", managers(&["a:1"]), Timing::default(), clock));
         let (done, ends) = std::sync::mpsc::channel();
         for list in [managers(&["a:1"]), managers(&["b:1", "c:1"])] {
@@ -327,8 +327,8 @@ mod tests {
             std::thread::spawn(move || {
                 for _ in 0..10_000 {
                     shared.set(list.clone());
-                    shared.failed();
-                    assert!(shared.in_use().is_some());
+                    shared.fail_over();
+                    assert!(shared.current_addr().is_some());
                 }
                 done.send(()).unwrap();
             });

@@ -15,19 +15,19 @@ mod peers;
 mod server;
 mod tls;
 
-pub(crate) use self::handshake_limit::Places;
-pub(crate) use self::log_throttle::Complaints;
+pub(crate) use self::handshake_limit::EvictingLimiter;
+pub(crate) use self::log_throttle::LogThrottle;
 pub use address::address_towards;
 pub(crate) use address::{join_host_port, parse as parse_address};
 pub(crate) use codec::Protobuf;
 pub use identity::Caller;
-pub(crate) use identity::{IdentityError, identity_of, unit_of};
+pub(crate) use identity::{IdentityError, identity_of, organizational_unit};
 pub(crate) use managers::Managers;
-pub(crate) use peers::{Lane, channel_to_node, is_answered};
+pub(crate) use peers::{ConnectionKind, channel_to_node, manager_responds};
 pub use peers::{Peers, channel_with};
-pub(crate) use server::{Line, Peer, listen, serve};
+pub(crate) use server::{ConnectionLiveness, Peer, listen, serve};
 pub use tls::{Credentials, Tls, pinned_client};
-pub(crate) use tls::{bootstrap_client, is_signed_by, outside_client, verify};
+pub(crate) use tls::{bootstrap_client, external_client, is_signed_by, verify};
 
 use std::net::SocketAddr;
 
@@ -45,13 +45,13 @@ const CONNECTION_WINDOW: u32 = 1024 * CALL_WINDOW;
 const UNSENT_BYTES_MAX: u32 = 32 << 10;
 
 /// Has small messages leave soon, also beside large ones. A connection works without it.
-fn make_prompt(stream: &TcpStream) {
+fn set_low_latency(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let _ = SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
 }
 
 /// A failed call in one line: what the peer said, or why it could not be asked.
-pub(crate) fn explain(status: &tonic::Status) -> String {
+pub(crate) fn describe_status(status: &tonic::Status) -> String {
     let mut reason = status.message().to_owned();
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {

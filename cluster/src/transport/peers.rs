@@ -32,7 +32,7 @@ const BULK_WINDOW: u32 = 4 * BULK_BYTES;
 
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Lane {
+pub(crate) enum ConnectionKind {
     /// Whatever is answered at once.
     Calls,
     /// What is read as slowly as its reader likes. It fills the connection's window, and would hold up heartbeats.
@@ -44,16 +44,16 @@ pub(crate) enum Lane {
 }
 
 /// Makes the connection to an address.
-type Connect = dyn Fn(&str) -> Result<Channel, WireError> + Send + Sync;
+type ConnectFn = dyn Fn(&str) -> Result<Channel, WireError> + Send + Sync;
 
 /// An address that reaches this host only from outside, and the address to connect to instead.
-type Shortcut = (SocketAddr, SocketAddr);
+type AddressOverride = (SocketAddr, SocketAddr);
 
 /// One multiplexed connection for each address and purpose.
 pub struct Peers {
-    connect: Box<Connect>,
-    channels: Mutex<HashMap<(String, Lane), Channel>>,
-    shortcut: watch::Sender<Option<Shortcut>>,
+    connect: Box<ConnectFn>,
+    channels: Mutex<HashMap<(String, ConnectionKind), Channel>>,
+    shortcut: watch::Sender<Option<AddressOverride>>,
 }
 
 impl std::fmt::Debug for Peers {
@@ -65,10 +65,10 @@ impl std::fmt::Debug for Peers {
 impl Peers {
     /// Connections that show the certificate in `tls`.
     pub fn new(tls: Arc<Tls>, timing: Timing, clock: Arc<dyn Clock>) -> Self {
-        let (shortcut, known) = watch::channel(None::<Shortcut>);
-        let peers = Self::over(move |addr| {
+        let (shortcut, known) = watch::channel(None::<AddressOverride>);
+        let peers = Self::with_connector(move |addr| {
             let (tls, known) = (tls.clone(), known.clone());
-            lazy(addr, timing, clock.clone(), move |target| {
+            lazy_channel(addr, timing, clock.clone(), move |target| {
                 let shortcut = *known.borrow();
                 let target = shortcut.filter(|(far, _)| *far == target).map_or(target, |(_, near)| near);
                 (target, tls.current().client.clone())
@@ -78,12 +78,12 @@ impl Peers {
     }
 
     /// Connections that are made like this.
-    pub(crate) fn over(connect: impl Fn(&str) -> Result<Channel, WireError> + Send + Sync + 'static) -> Self {
+    pub(crate) fn with_connector(connect: impl Fn(&str) -> Result<Channel, WireError> + Send + Sync + 'static) -> Self {
         Self { connect: Box::new(connect), channels: Mutex::default(), shortcut: watch::Sender::new(None) }
     }
 
     /// New connections to the first address are made to the second.
-    pub(crate) fn take_shortcut(&self, shortcut: Option<Shortcut>) {
+    pub(crate) fn set_address_override(&self, shortcut: Option<AddressOverride>) {
         self.shortcut.send_replace(shortcut);
     }
 
@@ -92,15 +92,15 @@ impl Peers {
     /// # Errors
     /// If the address is invalid.
     pub fn channel(&self, addr: &str) -> Result<Channel, WireError> {
-        self.lane(addr, Lane::Calls)
+        self.channel_for(addr, ConnectionKind::Calls)
     }
 
-    /// As [`Peers::channel`], for one purpose; a new one each time for [`Lane::Alone`].
+    /// As [`Peers::channel`], for one purpose; a new one each time for [`ConnectionKind::Alone`].
     ///
     /// # Errors
     /// If the address is invalid.
-    pub(crate) fn lane(&self, addr: &str, lane: Lane) -> Result<Channel, WireError> {
-        if lane == Lane::Alone {
+    pub(crate) fn channel_for(&self, addr: &str, lane: ConnectionKind) -> Result<Channel, WireError> {
+        if lane == ConnectionKind::Alone {
             return (self.connect)(addr);
         }
         let key = (addr.to_owned(), lane);
@@ -125,7 +125,7 @@ impl Peers {
 }
 
 /// Whether a manager answers by this connection. It is asked what needs neither its disk nor a leader.
-pub(crate) async fn is_answered(channel: Channel) -> bool {
+pub(crate) async fn manager_responds(channel: Channel) -> bool {
     CaClient::new(channel).get_root_ca(GetRootCaRequest {}).await.is_ok()
 }
 
@@ -139,23 +139,23 @@ pub fn channel_with(
     clock: &Arc<dyn Clock>,
     config: Arc<ClientConfig>,
 ) -> Result<Channel, WireError> {
-    lazy(addr, timing, clock.clone(), move |target| (target, config.clone()))
+    lazy_channel(addr, timing, clock.clone(), move |target| (target, config.clone()))
 }
 
 /// A channel that connects on first use. `way` chooses the target address and TLS configuration for each connection
 /// attempt.
-fn lazy(
+fn lazy_channel(
     addr: &str,
     timing: Timing,
     clock: Arc<dyn Clock>,
     way: impl Fn(SocketAddr) -> (SocketAddr, Arc<ClientConfig>) + Send + 'static,
 ) -> Result<Channel, WireError> {
     let target = super::parse_address(addr, crate::DEFAULT_PORT)?;
-    let (endpoint, limit) = (endpoint(target, timing)?, timing.connect());
+    let (endpoint, limit) = (endpoint(target, timing)?, timing.connect_timeout());
     let connector = tower::service_fn(move |_: Uri| {
         let ((target, config), clock) = (way(target), clock.clone());
         async move {
-            match clock.limit(limit, connect(target, config, MANAGER_NAME, 1)).await {
+            match clock.timeout(limit, connect(target, config, MANAGER_NAME, 1)).await {
                 Ok(result) => result.map(TokioIo::new),
                 Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("{target} did not answer in time"))),
             }
@@ -195,8 +195,8 @@ fn endpoint(target: SocketAddr, timing: Timing) -> Result<Endpoint, WireError> {
     Ok(Endpoint::from(uri)
         .initial_stream_window_size(CALL_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .http2_keep_alive_interval(timing.quiet())
-        .keep_alive_timeout(timing.sign_of_life())
+        .http2_keep_alive_interval(timing.keepalive_interval())
+        .keep_alive_timeout(timing.keepalive_timeout())
         .keep_alive_while_idle(true))
 }
 
@@ -208,7 +208,7 @@ async fn connect(
     at_once: usize,
 ) -> io::Result<TlsStream<BufReader<TcpStream>>> {
     let stream = TcpStream::connect(target).await?;
-    super::make_prompt(&stream);
+    super::set_low_latency(&stream);
     let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
     TlsConnector::from(config).connect(name, BufReader::with_capacity(at_once, stream)).await
 }

@@ -29,8 +29,8 @@ use tonic::transport::server::Connected;
 use tonic::transport::{Error, Server};
 use tower::Service;
 
-use super::handshake_limit::{Place, Places};
-use super::{CALL_WINDOW, CONNECTION_WINDOW, Caller, Complaints, Tls, identity_of};
+use super::handshake_limit::{EvictablePermit, EvictingLimiter};
+use super::{CALL_WINDOW, CONNECTION_WINDOW, Caller, LogThrottle, Tls, identity_of};
 use crate::env::Clock;
 use crate::timing::Timing;
 
@@ -45,51 +45,51 @@ const STREAMS_MAX: u32 = 8192;
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
 /// The TCP maximum segment size between nodes, chosen to fit the minimum IPv6 MTU of 1,280. If a tunnel silently
 /// dropped larger packets, a node would count as ready but never receive its tasks or their images.
-const SEGMENT_MAX: u32 = 1220;
+const TCP_MSS: u32 = 1220;
 /// What requests under way get to end when the server stops; then their connections are cut.
-const DRAIN: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What a connection reveals about the liveness of the remote host.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Line(Arc<Heard>);
+pub(crate) struct ConnectionLiveness(Arc<LivenessState>);
 
 #[derive(Debug, Default)]
-struct Heard {
+struct LivenessState {
     last: Mutex<Option<Instant>>,
     hung_up: AtomicBool,
 }
 
-impl Line {
-    fn note(&self, read: &Poll<io::Result<()>>, nothing: bool, now: Instant) {
+impl ConnectionLiveness {
+    fn record_read(&self, read: &Poll<io::Result<()>>, nothing: bool, now: Instant) {
         match read {
-            Poll::Ready(Ok(())) if !nothing => self.hear(now),
-            Poll::Ready(Ok(())) => self.hang_up(),
+            Poll::Ready(Ok(())) if !nothing => self.record_activity(now),
+            Poll::Ready(Ok(())) => self.mark_closed(),
             Poll::Ready(Err(error))
                 if matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) =>
             {
-                self.hang_up();
+                self.mark_closed();
             }
             _ => {}
         }
     }
 
     /// Something has come by it.
-    pub(crate) fn hear(&self, now: Instant) {
+    pub(crate) fn record_activity(&self, now: Instant) {
         *self.0.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
     }
 
     /// The other end has closed it.
-    pub(crate) fn hang_up(&self) {
+    pub(crate) fn mark_closed(&self) {
         self.0.hung_up.store(true, Ordering::Relaxed);
     }
 
     /// Whether the peer has closed it. That proves its host was reachable until then, which silence does not.
-    pub(crate) fn has_hung_up(&self) -> bool {
+    pub(crate) fn is_closed_by_peer(&self) -> bool {
         self.0.hung_up.load(Ordering::Relaxed)
     }
 
     /// When something last came by it, if that is known.
-    pub(crate) fn last_heard(&self) -> Option<Instant> {
+    pub(crate) fn last_activity(&self) -> Option<Instant> {
         *self.0.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -102,7 +102,7 @@ pub(crate) struct Peer {
     /// Where from.
     pub addr: Option<SocketAddr>,
     /// Whether it is still there.
-    pub line: Line,
+    pub line: ConnectionLiveness,
 }
 
 /// An accepted connection.
@@ -113,7 +113,7 @@ pub(crate) struct Connection {
     /// When it is to end whatever it does.
     cut: Pin<Box<dyn Future<Output = ()> + Send>>,
     _permit: OwnedSemaphorePermit,
-    _anonymous: Option<Place>,
+    _anonymous: Option<EvictablePermit>,
 }
 
 impl Connected for Connection {
@@ -132,7 +132,7 @@ impl AsyncRead for Connection {
         let (filled, has_room) = (buf.filled().len(), buf.remaining() > 0);
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
         if has_room && read.is_ready() {
-            self.peer.line.note(&read, buf.filled().len() == filled, self.clock.instant());
+            self.peer.line.record_read(&read, buf.filled().len() == filled, self.clock.instant());
         }
         read
     }
@@ -172,7 +172,7 @@ impl AsyncWrite for Connection {
 pub(crate) async fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
     let listener = TcpListener::bind(addr).await?;
     // Callers are told as they connect, so it holds both ways. Most networks do without it.
-    let _ = SockRef::from(&listener).set_tcp_mss(SEGMENT_MAX);
+    let _ = SockRef::from(&listener).set_tcp_mss(TCP_MSS);
     Ok(listener)
 }
 
@@ -194,7 +194,7 @@ where
 {
     let (sender, receiver) = mpsc::channel::<Result<Connection, io::Error>>(HANDSHAKES_MAX);
     let cut = CancellationToken::new();
-    let entrance = Entrance { tls, timing, clock: clock.clone() };
+    let entrance = AcceptorConfig { tls, timing, clock: clock.clone() };
     #[expect(clippy::disallowed_methods, reason = "aborted below, when the server has ended")]
     let accepting = tokio::spawn(accept_loop(listener, entrance, sender, stop.clone(), cut.clone()));
     #[expect(clippy::disallowed_methods, reason = "aborted below, when the server has ended")]
@@ -202,7 +202,7 @@ where
         let (stop, cut) = (stop.clone(), cut.clone());
         async move {
             stop.cancelled().await;
-            clock.sleep(DRAIN).await;
+            clock.sleep(DRAIN_TIMEOUT).await;
             cut.cancel();
         }
     });
@@ -211,8 +211,8 @@ where
         .http2_max_header_list_size(HEADER_BYTES_MAX)
         .initial_stream_window_size(CALL_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .http2_keepalive_interval(Some(timing.quiet()))
-        .http2_keepalive_timeout(Some(timing.sign_of_life()))
+        .http2_keepalive_interval(Some(timing.keepalive_interval()))
+        .http2_keepalive_timeout(Some(timing.keepalive_timeout()))
         .serve_with_incoming_shutdown(service, ReceiverStream::new(receiver), stop.clone().cancelled_owned())
         .await;
     stop.cancel();
@@ -226,7 +226,7 @@ where
 
 /// The TLS settings and timeouts for accepting connections.
 #[derive(Debug, Clone)]
-struct Entrance {
+struct AcceptorConfig {
     tls: Arc<Tls>,
     timing: Timing,
     clock: Arc<dyn Clock>,
@@ -234,14 +234,14 @@ struct Entrance {
 
 async fn accept_loop(
     listener: TcpListener,
-    entrance: Entrance,
+    entrance: AcceptorConfig,
     sender: mpsc::Sender<Result<Connection, io::Error>>,
     stop: CancellationToken,
     cut: CancellationToken,
 ) {
     let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let (handshakes, anonymous) = (Places::new(HANDSHAKES_MAX), Places::new(ANONYMOUS_MAX));
-    let complaints = Complaints::new(entrance.clock.clone());
+    let (handshakes, anonymous) = (EvictingLimiter::new(HANDSHAKES_MAX), EvictingLimiter::new(ANONYMOUS_MAX));
+    let complaints = LogThrottle::new(entrance.clock.clone());
     // Aborted with this loop, since the connections would no longer be served.
     let mut handshaking = JoinSet::new();
     loop {
@@ -261,22 +261,22 @@ async fn accept_loop(
         };
         let (entrance, sender, cut, anonymous) = (entrance.clone(), sender.clone(), cut.clone(), anonymous.clone());
         while handshaking.try_join_next().is_some() {}
-        let (place, complaints) = (handshakes.take(addr.ip()), complaints.clone());
+        let (place, complaints) = (handshakes.acquire(addr.ip()), complaints.clone());
         handshaking.spawn(async move {
             // Cancel safe: a connection whose handshake is given up is closed.
             let admitted = tokio::select! {
-                admitted = shake_hands(stream, addr, &entrance) => admitted,
-                () = place.lost() => Err("there are too many handshakes, most of them from its address".into()),
+                admitted = tls_handshake(stream, addr, &entrance) => admitted,
+                () = place.evicted() => Err("there are too many handshakes, most of them from its address".into()),
             };
             drop(place);
             match admitted {
                 // The server has stopped.
                 Ok((stream, peer)) => {
-                    let connection = admit(stream, peer, permit, &anonymous, cut, &entrance);
+                    let connection = into_connection(stream, peer, permit, &anonymous, cut, &entrance);
                     drop(sender.send(Ok(connection)).await);
                 }
                 Err(reason) => {
-                    if let Some(unsaid) = complaints.unsaid(Some(addr), &reason) {
+                    if let Some(unsaid) = complaints.should_log(Some(addr), &reason) {
                         tracing::warn!(%addr, reason, unsaid, "refused a connection");
                     }
                 }
@@ -290,9 +290,9 @@ async fn accept_loop(
 /// Nodes keep their connections when their certificates are renewed, so an expired worker certificate does not end one:
 /// all would be cut at once. An expired manager certificate does, since Raft remembers a removed manager only until
 /// then.
-async fn distrusted(tls: &Tls, chain: &[CertificateDer<'static>], is_manager: bool, clock: &dyn Clock) {
+async fn wait_until_untrusted(tls: &Tls, chain: &[CertificateDer<'static>], is_manager: bool, clock: &dyn Clock) {
     let (mut credentials, began) = (tls.watch(), clock.now());
-    while credentials.borrow_and_update().accept(chain, if is_manager { clock.now() } else { began }) {
+    while credentials.borrow_and_update().trusts_chain(chain, if is_manager { clock.now() } else { began }) {
         if credentials.changed().await.is_err() {
             return;
         }
@@ -300,13 +300,13 @@ async fn distrusted(tls: &Tls, chain: &[CertificateDer<'static>], is_manager: bo
 }
 
 /// A connection without a certificate is for one or two requests: there are few of them, and none stays.
-fn admit(
+fn into_connection(
     stream: TlsStream<TcpStream>,
     peer: Peer,
     permit: OwnedSemaphorePermit,
-    anonymous: &Places,
+    anonymous: &EvictingLimiter,
     cut: CancellationToken,
-    entrance: &Entrance,
+    entrance: &AcceptorConfig,
 ) -> Connection {
     if let Some(is_manager) = peer.caller.as_ref().map(Caller::is_manager) {
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
@@ -315,35 +315,36 @@ fn admit(
             // Cancel safe: both arms only wait.
             tokio::select! {
                 () = cut.cancelled_owned() => {}
-                () = distrusted(&tls, &chain, is_manager, clock.as_ref()) => {}
+                () = wait_until_untrusted(&tls, &chain, is_manager, clock.as_ref()) => {}
             }
         });
         let clock = entrance.clock.clone();
         return Connection { stream, peer, clock, cut, _permit: permit, _anonymous: None };
     }
-    let place = anonymous.take(peer.addr.map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip()));
-    let (limit, clock, lost) = (entrance.timing.anonymous(), entrance.clock.clone(), place.lost());
+    let place = anonymous.acquire(peer.addr.map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip()));
+    let (limit, clock, lost) =
+        (entrance.timing.anonymous_connection_timeout(), entrance.clock.clone(), place.evicted());
     let cut = Box::pin(async move {
         // Cancel safe: both arms only wait.
         tokio::select! {
-            _ = clock.limit(limit, cut.cancelled_owned()) => {}
+            _ = clock.timeout(limit, cut.cancelled_owned()) => {}
             () = lost => {}
         }
     });
     Connection { stream, peer, clock: entrance.clock.clone(), cut, _permit: permit, _anonymous: Some(place) }
 }
 
-async fn shake_hands(
+async fn tls_handshake(
     stream: TcpStream,
     addr: SocketAddr,
-    entrance: &Entrance,
+    entrance: &AcceptorConfig,
 ) -> Result<(TlsStream<TcpStream>, Peer), String> {
-    super::make_prompt(&stream);
+    super::set_low_latency(&stream);
     let credentials = entrance.tls.current();
     let handshake = TlsAcceptor::from(credentials.server.clone()).accept(stream);
-    let stream = match entrance.clock.limit(entrance.timing.connect(), handshake).await {
+    let stream = match entrance.clock.timeout(entrance.timing.connect_timeout(), handshake).await {
         Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => return Err(reason(&error)),
+        Ok(Err(error)) => return Err(describe_tls_error(&error)),
         Err(_) => return Err("no TLS handshake in time".into()),
     };
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
@@ -361,7 +362,7 @@ async fn shake_hands(
     Ok((stream, Peer { caller, addr: Some(addr), ..Peer::default() }))
 }
 
-fn reason(error: &io::Error) -> String {
+fn describe_tls_error(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::InvalidMessage(_)) => "it is not TLS".into(),
         // All swarms' roots have one name: a foreign one is found by its signature.
@@ -387,7 +388,7 @@ mod tests {
     use crate::api::ca_client::CaClient;
     use crate::api::ca_server::CaServer;
     use crate::ca::{CaService, NODE_VALIDITY, NodeKey, RootKey, new_root, sign_node};
-    use crate::env::Surroundings;
+    use crate::env::AgentEnv;
     use crate::store::MemoryStore;
     use crate::transport::{Credentials, Peers, channel_to_node};
 
@@ -407,12 +408,11 @@ mod tests {
         let key = NodeKey::generate().unwrap();
         let node = Caller { node_id: "n".into(), role: NodeRole::Manager, cluster_id: cluster.into(), addr: None };
         let chain = sign_node(root, &key.request_pem, &node, validity, now).unwrap();
-        Credentials::from_pem(roots, chain.as_bytes(), key.key_pem.as_bytes(), &Surroundings::system().clock).unwrap()
+        Credentials::from_pem(roots, chain.as_bytes(), key.key_pem.as_bytes(), &AgentEnv::system().clock).unwrap()
     }
 
     async fn ask(tls: &Arc<Tls>, addr: SocketAddr) -> Result<(), tonic::Status> {
-        let channel =
-            Peers::new(tls.clone(), timing(), Surroundings::system().clock).channel(&addr.to_string()).unwrap();
+        let channel = Peers::new(tls.clone(), timing(), AgentEnv::system().clock).channel(&addr.to_string()).unwrap();
         CaClient::new(channel).get_root_ca(GetRootCaRequest {}).await.map(drop)
     }
 
@@ -423,9 +423,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         let server = Arc::new(Tls::new(credentials(&root, "c", NODE_VALIDITY, now)));
-        let ca = CaService::new(Arc::new(MemoryStore::new()), Surroundings::system(), b"root".to_vec());
+        let ca = CaService::new(Arc::new(MemoryStore::new()), AgentEnv::system(), b"root".to_vec());
         let routes = Routes::new(CaServer::new(ca)).prepare();
-        let (stop, clock) = (CancellationToken::new(), Surroundings::system().clock);
+        let (stop, clock) = (CancellationToken::new(), AgentEnv::system().clock);
         let serving = tokio::spawn(serve(listener, server.clone(), timing(), clock, routes, stop.clone()));
 
         let client = Arc::new(Tls::new(credentials(&root, "c", NODE_VALIDITY, now)));
@@ -456,14 +456,14 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         let tls = Arc::new(Tls::new(server));
-        let entrance = Entrance { tls, timing: timing(), clock: Surroundings::system().clock };
+        let entrance = AcceptorConfig { tls, timing: timing(), clock: AgentEnv::system().clock };
         let serving = async {
             let (stream, addr) = listener.accept().await.unwrap();
-            shake_hands(stream, addr, &entrance).await.map(drop)
+            tls_handshake(stream, addr, &entrance).await.map(drop)
         };
         let asking = async {
             let read = client(TcpStream::connect(addr).await.unwrap()).await;
-            read.map_err(|error| reason(&error))
+            read.map_err(|error| describe_tls_error(&error))
         };
         tokio::join!(serving, asking)
     }
@@ -517,8 +517,8 @@ mod tests {
         drop(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
         let (stream, addr) = listener.accept().await.unwrap();
         let socket = SockRef::from(&stream).try_clone().unwrap();
-        let entrance = Entrance { tls, timing: timing(), clock: Surroundings::system().clock };
-        assert!(shake_hands(stream, addr, &entrance).await.is_err());
+        let entrance = AcceptorConfig { tls, timing: timing(), clock: AgentEnv::system().clock };
+        assert!(tls_handshake(stream, addr, &entrance).await.is_err());
         assert_eq!(socket.tcp_notsent_lowat().unwrap(), crate::transport::UNSENT_BYTES_MAX);
     }
 
@@ -527,7 +527,7 @@ mod tests {
         let now = SystemTime::now();
         let tls = Arc::new(Tls::new(credentials(&new_root(now).unwrap(), "c", NODE_VALIDITY, now)));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (stop, clock) = (CancellationToken::new(), Surroundings::system().clock);
+        let (stop, clock) = (CancellationToken::new(), AgentEnv::system().clock);
         let addr = listener.local_addr().unwrap().to_string();
         let channel = Peers::new(tls.clone(), timing(), clock.clone()).channel(&addr).unwrap();
         let (keep, _unread) = mpsc::channel::<Body>(40);
@@ -548,7 +548,7 @@ mod tests {
         for path in ["/unread"; 40].into_iter().chain(["/read"]) {
             let body = Body::new(Full::new(bytes::Bytes::from(vec![0_u8; CALL_WINDOW as usize])));
             let call = tower::ServiceExt::oneshot(channel.clone(), Request::post(path).body(body).unwrap());
-            answers.push(clock.limit(timing().request(), call).await.unwrap().unwrap());
+            answers.push(clock.timeout(timing().request_timeout(), call).await.unwrap().unwrap());
         }
         assert!(answers.iter().all(|answer| answer.status().is_success()));
         stop.cancel();

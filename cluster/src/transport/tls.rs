@@ -41,15 +41,15 @@ impl Credentials {
     /// # Errors
     /// If one of them is not what it should be, or the key is not the certificate's.
     pub fn from_pem(root: &[u8], chain: &[u8], key: &[u8], clock: &Arc<dyn Clock>) -> Result<Self, WireError> {
-        let roots = Arc::new(roots(root)?);
-        let chain = certificates("the node's certificate", chain)?;
+        let roots = Arc::new(parse_root_store(root)?);
+        let chain = parse_certificates("the node's certificate", chain)?;
         let first = chain.first().ok_or(WireError::Credentials(Error::NoCertificatesPresented))?;
         let identity = identity_of(first)?;
         let key = PrivateKeyDer::from_pem_slice(key)
             .map_err(|source| WireError::Pem { what: "the node's private key", source })?;
 
-        let nodes = nodes_of(roots.clone())?;
-        let mut server = ServerConfig::builder_with_details(provider(), time(clock))
+        let nodes = client_verifier(roots.clone())?;
+        let mut server = ServerConfig::builder_with_details(provider(), time_provider(clock))
             .with_safe_default_protocol_versions()
             .map_err(WireError::Credentials)?
             .with_client_cert_verifier(nodes.clone())
@@ -60,16 +60,16 @@ impl Credentials {
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
 
-        let client = client(clock)?
-            .with_webpki_verifier(managers_of(roots)?)
+        let client = client_builder(clock)?
+            .with_webpki_verifier(server_verifier(roots)?)
             .with_client_auth_cert(chain, key)
             .map_err(WireError::Credentials)?;
-        Ok(Self { identity, server: Arc::new(server), client: finished(client), nodes })
+        Ok(Self { identity, server: Arc::new(server), client: finish_client_config(client), nodes })
     }
 
     /// Whether a node that has shown `chain` would still be let in.
-    pub(super) fn accept(&self, chain: &[CertificateDer<'_>], now: SystemTime) -> bool {
-        vouches(self.nodes.as_ref(), chain, now).is_ok()
+    pub(super) fn trusts_chain(&self, chain: &[CertificateDer<'_>], now: SystemTime) -> bool {
+        verify_chain(self.nodes.as_ref(), chain, now).is_ok()
     }
 }
 
@@ -106,8 +106,8 @@ impl Tls {
 /// # Errors
 /// If the root is not what it should be.
 pub fn pinned_client(root: &[u8], clock: &Arc<dyn Clock>) -> Result<Arc<ClientConfig>, WireError> {
-    let verifier = managers_of(Arc::new(roots(root)?))?;
-    Ok(finished(client(clock)?.with_webpki_verifier(verifier).with_no_client_auth()))
+    let verifier = server_verifier(Arc::new(parse_root_store(root)?))?;
+    Ok(finish_client_config(client_builder(clock)?.with_webpki_verifier(verifier).with_no_client_auth()))
 }
 
 /// A client that trusts any server. It is used only to fetch the root certificate, which is compared with the join
@@ -117,19 +117,21 @@ pub fn pinned_client(root: &[u8], clock: &Arc<dyn Clock>) -> Result<Arc<ClientCo
 /// If the library refuses its own defaults.
 pub(crate) fn bootstrap_client(clock: &Arc<dyn Clock>) -> Result<Arc<ClientConfig>, WireError> {
     let verifier = Arc::new(AnyServer::new(provider()));
-    Ok(finished(client(clock)?.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth()))
+    Ok(finish_client_config(
+        client_builder(clock)?.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth(),
+    ))
 }
 
 /// A client for servers outside of the swarm that `root` (PEM) vouches for. It shows the node's certificate, if there is one.
 ///
 /// # Errors
 /// If the root is not what it should be.
-pub(crate) fn outside_client(
+pub(crate) fn external_client(
     own: Option<&Tls>,
     root: &[u8],
     clock: &Arc<dyn Clock>,
 ) -> Result<Arc<ClientConfig>, WireError> {
-    let trusting = client(clock)?.with_webpki_verifier(managers_of(Arc::new(roots(root)?))?);
+    let trusting = client_builder(clock)?.with_webpki_verifier(server_verifier(Arc::new(parse_root_store(root)?))?);
     let mut client = match own {
         Some(own) => trusting.with_client_cert_resolver(own.current().client.client_auth_cert_resolver.clone()),
         None => trusting.with_no_client_auth(),
@@ -138,13 +140,13 @@ pub(crate) fn outside_client(
     Ok(Arc::new(client))
 }
 
-fn client(clock: &Arc<dyn Clock>) -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, WireError> {
-    ClientConfig::builder_with_details(provider(), time(clock))
+fn client_builder(clock: &Arc<dyn Clock>) -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, WireError> {
+    ClientConfig::builder_with_details(provider(), time_provider(clock))
         .with_safe_default_protocol_versions()
         .map_err(WireError::Credentials)
 }
 
-fn finished(mut client: ClientConfig) -> Arc<ClientConfig> {
+fn finish_client_config(mut client: ClientConfig) -> Arc<ClientConfig> {
     client.alpn_protocols = vec![ALPN.to_vec()];
     client.resumption = Resumption::disabled();
     Arc::new(client)
@@ -155,8 +157,9 @@ fn finished(mut client: ClientConfig) -> Arc<ClientConfig> {
 /// # Errors
 /// If so, or one of them cannot be read.
 pub(crate) fn verify(root_pem: &[u8], chain_pem: &[u8], now: SystemTime) -> Result<(), WireError> {
-    let chain = certificates("the node's certificate", chain_pem)?;
-    vouches(nodes_of(Arc::new(roots(root_pem)?))?.as_ref(), &chain, now).map_err(WireError::Untrusted)
+    let chain = parse_certificates("the node's certificate", chain_pem)?;
+    verify_chain(client_verifier(Arc::new(parse_root_store(root_pem)?))?.as_ref(), &chain, now)
+        .map_err(WireError::Untrusted)
 }
 
 /// Whether `root` itself signed the first certificate of a chain (PEM) that is valid at `now`.
@@ -166,28 +169,28 @@ pub(crate) fn verify(root_pem: &[u8], chain_pem: &[u8], now: SystemTime) -> Resu
 pub(crate) fn is_signed_by(root: &CertificateDer<'_>, chain_pem: &[u8], now: SystemTime) -> Result<bool, WireError> {
     let mut store = RootCertStore::empty();
     store.add(root.clone().into_owned()).map_err(WireError::Credentials)?;
-    let chain = certificates("the node's certificate", chain_pem)?;
-    Ok(vouches(nodes_of(Arc::new(store))?.as_ref(), chain.get(..1).unwrap_or_default(), now).is_ok())
+    let chain = parse_certificates("the node's certificate", chain_pem)?;
+    Ok(verify_chain(client_verifier(Arc::new(store))?.as_ref(), chain.get(..1).unwrap_or_default(), now).is_ok())
 }
 
-fn vouches(nodes: &dyn ClientCertVerifier, chain: &[CertificateDer<'_>], now: SystemTime) -> Result<(), Error> {
+fn verify_chain(nodes: &dyn ClientCertVerifier, chain: &[CertificateDer<'_>], now: SystemTime) -> Result<(), Error> {
     let (first, others) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
     let now = now.duration_since(UNIX_EPOCH).map_err(|_| Error::FailedToGetCurrentTime)?;
     nodes.verify_client_cert(first, others, UnixTime::since_unix_epoch(now)).map(drop)
 }
 
 /// Accepts clients with a certificate that chains to `roots`, and clients without a certificate.
-fn nodes_of(roots: Arc<RootCertStore>) -> Result<Arc<dyn ClientCertVerifier>, WireError> {
+fn client_verifier(roots: Arc<RootCertStore>) -> Result<Arc<dyn ClientCertVerifier>, WireError> {
     let nodes = WebPkiClientVerifier::builder_with_provider(roots, provider()).allow_unauthenticated();
-    nodes.build().map_err(no_verifier)
+    nodes.build().map_err(verifier_error)
 }
 
 /// Accepts servers with a certificate that chains to `roots`.
-fn managers_of(roots: Arc<RootCertStore>) -> Result<Arc<WebPkiServerVerifier>, WireError> {
-    WebPkiServerVerifier::builder_with_provider(roots, provider()).build().map_err(no_verifier)
+fn server_verifier(roots: Arc<RootCertStore>) -> Result<Arc<WebPkiServerVerifier>, WireError> {
+    WebPkiServerVerifier::builder_with_provider(roots, provider()).build().map_err(verifier_error)
 }
 
-fn no_verifier(error: VerifierBuilderError) -> WireError {
+fn verifier_error(error: VerifierBuilderError) -> WireError {
     WireError::Credentials(Error::General(error.to_string()))
 }
 
@@ -201,7 +204,7 @@ impl TimeProvider for TlsTime {
     }
 }
 
-fn time(clock: &Arc<dyn Clock>) -> Arc<dyn TimeProvider> {
+fn time_provider(clock: &Arc<dyn Clock>) -> Arc<dyn TimeProvider> {
     Arc::new(TlsTime(clock.clone()))
 }
 
@@ -209,13 +212,13 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-fn certificates(what: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, WireError> {
+fn parse_certificates(what: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, WireError> {
     CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(|source| WireError::Pem { what, source })
 }
 
-fn roots(pem: &[u8]) -> Result<RootCertStore, WireError> {
+fn parse_root_store(pem: &[u8]) -> Result<RootCertStore, WireError> {
     let mut store = RootCertStore::empty();
-    for certificate in certificates("the root certificate", pem)? {
+    for certificate in parse_certificates("the root certificate", pem)? {
         store.add(certificate).map_err(WireError::Credentials)?;
     }
     Ok(store)

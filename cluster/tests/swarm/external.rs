@@ -136,7 +136,7 @@ async fn gone_over(node: &TestNode, wanted: impl Fn(&RootCa) -> bool) {
     eventually("every node has followed the new root", || async {
         let root = root(node).await.filter(|root| root.next().is_none() && wanted(root))?;
         let nodes = node.nodes().await.ok()?;
-        let follows = |node: &_| is_ready(node) && node.authority.as_ref() == Some(&root.wanted());
+        let follows = |node: &_| is_ready(node) && node.authority.as_ref() == Some(&root.desired_node_authority());
         nodes.iter().all(follows).then_some(())
     })
     .await;

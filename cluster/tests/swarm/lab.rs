@@ -14,7 +14,7 @@ use skep_cluster::api::{
     NodeSpec, NodeState, ReplicatedService, Service, ServiceSpec, TaskSpec, UpdateNodeRequest, service_spec,
 };
 use skep_cluster::client::Client;
-use skep_cluster::env::{Clock, Surroundings};
+use skep_cluster::env::{AgentEnv, Clock};
 use skep_cluster::node::{NodeConfig, NodeError, Vitals, run_until, socket_path};
 use skep_cluster::sim::Machine;
 use skep_cluster::timing::Timing;
@@ -124,7 +124,7 @@ impl TestNode {
             idle_exit: false,
             stays: false,
             timing: Timing::default(),
-            surroundings: Surroundings { clock: Arc::new(self.clock.clone()), ..Surroundings::system() },
+            surroundings: AgentEnv { clock: Arc::new(self.clock.clone()), ..AgentEnv::system() },
             vitals: Vitals::default(),
         }
     }

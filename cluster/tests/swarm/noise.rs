@@ -5,7 +5,7 @@ use bytes::Bytes;
 use http_body_util::Full;
 use prost::Message;
 use skep_cluster::api::{CreateNetworkRequest, NetworkSpec};
-use skep_cluster::env::Surroundings;
+use skep_cluster::env::AgentEnv;
 use skep_cluster::node::socket_path;
 use skep_cluster::transport::pinned_client;
 use skep_common::ErrorKind;
@@ -80,7 +80,7 @@ async fn broken_frames_end_their_connection_and_no_other() {
     let manager = TestNode::start_heard("m1", log.dispatch());
     manager.init().await;
     let root = std::fs::read(manager.root().join("swarm/certificates/root-ca.crt")).unwrap();
-    let tls = TlsConnector::from(pinned_client(&root, &Surroundings::system().clock).unwrap());
+    let tls = TlsConnector::from(pinned_client(&root, &AgentEnv::system().clock).unwrap());
     let socket = socket_path(&manager.run_root());
     for seed in 1..20 {
         let frames = noise(seed, 2000);

@@ -18,7 +18,7 @@ use skep_cluster::api::{
     TaskStatusUpdate, UpdateTaskStatusRequest,
 };
 use skep_cluster::ca::{NODE_VALIDITY, NodeKey, RootKey, new_root, sign_node};
-use skep_cluster::env::Surroundings;
+use skep_cluster::env::AgentEnv;
 use skep_cluster::timing::Timing;
 use skep_cluster::transport::{Caller, Credentials, Peers, Tls};
 use skep_common::ErrorKind;
@@ -35,8 +35,8 @@ pub(crate) fn as_node(node: &TestNode, to: &TestNode) -> Channel {
     let certificates = node.root().join("swarm/certificates");
     let pem = std::fs::read(certificates.join("node.pem")).unwrap();
     let root = std::fs::read(certificates.join("root-ca.crt")).unwrap();
-    let tls = Tls::new(Credentials::from_pem(&root, &pem, &pem, &Surroundings::system().clock).unwrap());
-    Peers::new(Arc::new(tls), Timing::default(), Surroundings::system().clock).channel(&to.addr).unwrap()
+    let tls = Tls::new(Credentials::from_pem(&root, &pem, &pem, &AgentEnv::system().clock).unwrap());
+    Peers::new(Arc::new(tls), Timing::default(), AgentEnv::system().clock).channel(&to.addr).unwrap()
 }
 
 /// A connection that shows a certificate of `root` for `caller`, while the server is expected to be of `trusted`.
@@ -46,9 +46,9 @@ fn forged(root: &RootKey, trusted: &[u8], caller: &Caller, to: &TestNode) -> Cha
     let mut roots = trusted.to_vec();
     roots.extend_from_slice(root.cert_pem.as_bytes());
     let tls = Tls::new(
-        Credentials::from_pem(&roots, chain.as_bytes(), key.key_pem.as_bytes(), &Surroundings::system().clock).unwrap(),
+        Credentials::from_pem(&roots, chain.as_bytes(), key.key_pem.as_bytes(), &AgentEnv::system().clock).unwrap(),
     );
-    Peers::new(Arc::new(tls), Timing::default(), Surroundings::system().clock).channel(&to.addr).unwrap()
+    Peers::new(Arc::new(tls), Timing::default(), AgentEnv::system().clock).channel(&to.addr).unwrap()
 }
 
 /// What a user would be told.
@@ -88,9 +88,9 @@ async fn every_kind_of_call_is_checked_against_the_certificate() {
     worker.join(&token, &manager).await.unwrap();
 
     let trusted = std::fs::read(manager.root().join("swarm/certificates/root-ca.crt")).unwrap();
-    let nobody = skep_cluster::transport::pinned_client(&trusted, &Surroundings::system().clock).unwrap();
+    let nobody = skep_cluster::transport::pinned_client(&trusted, &AgentEnv::system().clock).unwrap();
     let nobody =
-        skep_cluster::transport::channel_with(&manager.addr, Timing::default(), &Surroundings::system().clock, nobody)
+        skep_cluster::transport::channel_with(&manager.addr, Timing::default(), &AgentEnv::system().clock, nobody)
             .unwrap();
     let (out, not) = (Code::Unauthenticated, Code::PermissionDenied);
     assert_eq!(codes(nobody.clone()).await, [Code::Ok, out, out, out, out, out]);
@@ -171,9 +171,9 @@ async fn without_a_certificate_a_request_is_short_and_sent_at_once() {
     let manager = TestNode::start("m1");
     manager.init().await;
     let trusted = std::fs::read(manager.root().join("swarm/certificates/root-ca.crt")).unwrap();
-    let nobody = skep_cluster::transport::pinned_client(&trusted, &Surroundings::system().clock).unwrap();
+    let nobody = skep_cluster::transport::pinned_client(&trusted, &AgentEnv::system().clock).unwrap();
     let nobody =
-        skep_cluster::transport::channel_with(&manager.addr, Timing::default(), &Surroundings::system().clock, nobody)
+        skep_cluster::transport::channel_with(&manager.addr, Timing::default(), &AgentEnv::system().clock, nobody)
             .unwrap();
     let issue = IssueCertificateRequest { csr_pem: vec![b'x'; 100 << 10], ..IssueCertificateRequest::default() };
     let refused = CaClient::new(nobody.clone()).issue_certificate(issue).await.unwrap_err();

@@ -8,7 +8,7 @@ use skep_cluster::api::{
     GetClusterRequest, GetRootCaRequest, ListNodesRequest, Node, NodeRole, RemoveNodeRequest, RootCa, RotateRoot,
     UpdateClusterRequest,
 };
-use skep_cluster::env::Surroundings;
+use skep_cluster::env::AgentEnv;
 use skep_cluster::timing::Timing;
 use skep_cluster::transport::{Credentials, Peers, Tls};
 use skep_common::ErrorKind;
@@ -36,7 +36,7 @@ async fn replaced(node: &TestNode, former: &RootCa) -> RootCa {
 
 async fn all_follow(node: &TestNode) {
     eventually("every node trusts the new root alone", || async {
-        let wanted = root(node).await?.wanted();
+        let wanted = root(node).await?.desired_node_authority();
         let nodes = node.nodes().await.ok()?;
         let follows = |node: &Node| node.authority.as_ref() == Some(&wanted) && is_ready(node);
         nodes.iter().all(follows).then_some(())
@@ -58,7 +58,7 @@ async fn a_working_swarm_goes_over_to_another_root() {
         std::fs::read(certificates.join("root-ca.crt")).unwrap(),
         std::fs::read(managers[2].root().join("swarm/certificates/node.pem")).unwrap(),
     );
-    let clock = Surroundings::system().clock;
+    let clock = AgentEnv::system().clock;
     // A connection that was made before, and one after, with the certificate of before.
     let stolen = || {
         let tls = Tls::new(Credentials::from_pem(&old_root, &old_pem, &old_pem, &clock).unwrap());
@@ -102,7 +102,7 @@ async fn a_rotation_outlives_its_leader_and_waits_for_who_is_away() {
     }
     rotate(&managers[0], RotateRoot::default()).await.unwrap();
     eventually("the managers have new certificates", || async {
-        let wanted = root(&managers[0]).await?.wanted();
+        let wanted = root(&managers[0]).await?.desired_node_authority();
         let nodes = managers[0].nodes().await.ok()?;
         (nodes.iter().filter(|node| node.authority.as_ref() == Some(&wanted)).count() == 3).then_some(())
     })

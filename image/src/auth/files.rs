@@ -15,7 +15,7 @@ use serde_json::json;
 use skep_common::error::chain_of;
 
 use super::AuthError;
-use super::helper::Helper;
+use super::helper::CredentialHelper;
 use crate::environment::Environment;
 use crate::reference::DEFAULT_DOMAIN;
 use crate::registry::Credentials;
@@ -42,9 +42,9 @@ pub struct StoredCredentials {
 
 /// A file, as docker and the containers tools write it.
 #[derive(Default, Deserialize)]
-pub(super) struct WireFile {
+pub(super) struct AuthFile {
     #[serde(default)]
-    auths: Option<BTreeMap<String, WireEntry>>,
+    auths: Option<BTreeMap<String, AuthEntry>>,
     #[serde(default, rename = "credHelpers")]
     helpers: Option<BTreeMap<String, String>>,
     #[serde(default, rename = "credsStore")]
@@ -53,7 +53,7 @@ pub(super) struct WireFile {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct WireEntry {
+struct AuthEntry {
     auth: Option<String>,
     username: Option<String>,
     password: Option<String>,
@@ -106,8 +106,8 @@ impl CredentialFiles {
     ///
     /// # Errors
     /// As [`CredentialFiles::find`].
-    pub fn written_out(&self, registries: &BTreeSet<String>) -> Result<Option<String>, AuthError> {
-        let files: Vec<WireFile> =
+    pub fn to_auth_json(&self, registries: &BTreeSet<String>) -> Result<Option<String>, AuthError> {
+        let files: Vec<AuthFile> =
             self.paths.iter().filter_map(|path| read(path).transpose()).collect::<Result<_, _>>()?;
         let is_elsewhere = |registry: &&String| files.iter().any(|file| file.helper(registry, &[]).is_some());
         let elsewhere: Vec<&String> = registries.iter().filter(is_elsewhere).collect();
@@ -116,8 +116,8 @@ impl CredentialFiles {
         }
         let mut known = BTreeMap::new();
         // The first file counts.
-        for (key, entry) in files.iter().rev().flat_map(WireFile::entries) {
-            known.extend(entry.credentials(key).ok().map(|credentials| (normal_key(key), credentials)));
+        for (key, entry) in files.iter().rev().flat_map(AuthFile::entries) {
+            known.extend(entry.credentials(key).ok().map(|credentials| (normalize_key(key), credentials)));
         }
         for registry in &elsewhere {
             let found = self.find(registry, "")?;
@@ -133,24 +133,30 @@ impl CredentialFiles {
         let entries: BTreeMap<&str, _> = known.iter().map(|(key, credentials)| (*key, entry(credentials))).collect();
         Ok(Some(json!({ "auths": entries, "credHelpers": other_helpers(&files, &elsewhere) }).to_string()))
     }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `to_auth_json`")]
+    pub fn written_out(&self, registries: &BTreeSet<String>) -> Result<Option<String>, AuthError> {
+        self.to_auth_json(registries)
+    }
 }
 
 /// The programs that files name for single registries, but for those that were `asked` about.
-fn other_helpers<'a>(files: &'a [WireFile], asked: &[&String]) -> BTreeMap<&'a str, &'a str> {
+fn other_helpers<'a>(files: &'a [AuthFile], asked: &[&String]) -> BTreeMap<&'a str, &'a str> {
     let mut others: BTreeMap<&str, &str> = BTreeMap::new();
     // The first file counts.
     for file in files.iter().rev() {
         for (known, _) in file.entries() {
-            others.retain(|key, _| normal_key(key) != normal_key(known));
+            others.retain(|key, _| normalize_key(key) != normalize_key(known));
         }
         others.extend(file.helpers.iter().flatten().map(|(key, name)| (key.as_str(), name.as_str())));
     }
-    others.retain(|key, name| !name.is_empty() && asked.iter().all(|registry| registry.as_str() != normal_key(key)));
+    others.retain(|key, name| !name.is_empty() && asked.iter().all(|registry| registry.as_str() != normalize_key(key)));
     others
 }
 
 /// What is in a file, if it is there.
-pub(super) fn read(path: &Path) -> Result<Option<WireFile>, AuthError> {
+pub(super) fn read(path: &Path) -> Result<Option<AuthFile>, AuthError> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
@@ -166,7 +172,7 @@ pub(super) fn read(path: &Path) -> Result<Option<WireFile>, AuthError> {
 }
 
 /// An entry's name without scheme and API version: `https://host/v1/` is `host`.
-pub(super) fn normal_key(key: &str) -> &str {
+pub(super) fn normalize_key(key: &str) -> &str {
     let key = key.split_once("://").map_or(key, |(_, rest)| rest);
     let key = key.trim_end_matches('/');
     let key = key.strip_suffix("/v1").or_else(|| key.strip_suffix("/v2")).unwrap_or(key);
@@ -178,22 +184,22 @@ pub(super) fn server_key(registry: &str) -> String {
     if registry == DEFAULT_DOMAIN { DOCKER_HUB_KEY.into() } else { registry.into() }
 }
 
-impl WireFile {
+impl AuthFile {
     /// The program that keeps the credentials for a registry, if the file names one: by an empty name, it says that none does.
-    pub(super) fn helper<'a>(&'a self, registry: &str, directories: &'a [PathBuf]) -> Option<Helper<'a>> {
-        let own = self.helpers.iter().flatten().find(|(key, _)| normal_key(key) == registry).map(|(_, name)| name);
+    pub(super) fn helper<'a>(&'a self, registry: &str, directories: &'a [PathBuf]) -> Option<CredentialHelper<'a>> {
+        let own = self.helpers.iter().flatten().find(|(key, _)| normalize_key(key) == registry).map(|(_, name)| name);
         let name = own.or(self.store.as_ref()).filter(|name| !name.is_empty())?;
-        Some(Helper { name, directories })
+        Some(CredentialHelper { name, directories })
     }
 
-    fn entries(&self) -> impl Iterator<Item = (&String, &WireEntry)> {
+    fn entries(&self) -> impl Iterator<Item = (&String, &AuthEntry)> {
         self.auths.iter().flatten().filter(|(_, entry)| !entry.is_empty())
     }
 
     fn credentials(&self, registry: &str, repository: &str) -> Result<Option<Credentials>, AuthError> {
         let name = if repository.is_empty() { registry.to_owned() } else { format!("{registry}/{repository}") };
         let covers = |key: &str| {
-            let key = normal_key(key);
+            let key = normalize_key(key);
             name.strip_prefix(key).filter(|rest| rest.is_empty() || rest.starts_with('/')).map(|_| key.len())
         };
         let covering = self.entries().filter_map(|(key, entry)| Some((covers(key)?, entry)));
@@ -202,7 +208,7 @@ impl WireFile {
     }
 }
 
-impl WireEntry {
+impl AuthEntry {
     /// Docker leaves an empty entry where a helper has the credentials.
     fn is_empty(&self) -> bool {
         let fields = [&self.auth, &self.username, &self.identitytoken, &self.registrytoken];
@@ -264,7 +270,7 @@ mod tests {
     fn a_file_says_which_program_keeps_what() {
         let text =
             r#"{"credsStore":"secretservice","credHelpers":{"gcr.io":"gcloud","plain.io":""},"auths":{"gcr.io":{}}}"#;
-        let file: WireFile = serde_json::from_str(text).unwrap();
+        let file: AuthFile = serde_json::from_str(text).unwrap();
         let name = |registry: &str| file.helper(registry, &[]).map(|helper| helper.name);
         assert_eq!([name("gcr.io"), name("a.io"), name("plain.io")], [Some("gcloud"), Some("secretservice"), None]);
     }
@@ -281,7 +287,7 @@ mod tests {
     fn all_that_is_known_is_written_out_where_a_program_keeps_some() {
         let of_hub = r#"{"credHelpers":{"a.io":"none","b.io":"other"},"auths":{"https://index.docker.io/v1/":{"auth":"aHViOng="}}}"#;
         let (_directory, files) = files(&[of_hub, r#"{"auths":{"a.io":{"auth":"YTpi","identitytoken":"t"}}}"#]);
-        let written = |registry: &str| files.written_out(&BTreeSet::from([registry.to_owned()])).unwrap();
+        let written = |registry: &str| files.to_auth_json(&BTreeSet::from([registry.to_owned()])).unwrap();
         assert_eq!(written("docker.io"), None);
         let auths = r#"{"a.io":{"auth":"YTpi","identitytoken":"t"},"docker.io":{"auth":"aHViOng="}}"#;
         assert_eq!(written("a.io").unwrap(), format!(r#"{{"auths":{auths},"credHelpers":{{"b.io":"other"}}}}"#));

@@ -13,21 +13,21 @@ use std::time::Duration;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 use skep_common::names::is_object_name;
-use skep_common::subprocess::end_within;
+use skep_common::subprocess::wait_or_kill;
 
 use super::AuthError;
 use crate::registry::Credentials;
 
 /// They may have to ask for a password of their own.
-const PATIENCE: Duration = Duration::from_secs(120);
-const ANSWER_BYTES_MAX: u64 = 1 << 20;
+const HELPER_TIMEOUT: Duration = Duration::from_secs(120);
+const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 /// What they answer where they keep nothing for a registry, which is no failure.
-const NOTHING_KEPT: &str = "credentials not found in native keychain";
+const NOT_FOUND_MESSAGE: &str = "credentials not found in native keychain";
 /// The name of the user whose secret is a token.
 const TOKEN_USER: &str = "<token>";
 
 /// A credential helper, and the directories to search for it.
-pub(super) struct Helper<'a> {
+pub(super) struct CredentialHelper<'a> {
     pub(super) name: &'a str,
     pub(super) directories: &'a [PathBuf],
 }
@@ -42,12 +42,12 @@ struct Account {
     secret: String,
 }
 
-impl Helper<'_> {
+impl CredentialHelper<'_> {
     /// What it keeps for a server.
     pub(super) fn get(&self, server: &str) -> Result<Option<Credentials>, AuthError> {
-        let Some(answer) = self.ask("get", server.as_bytes())? else { return Ok(None) };
+        let Some(answer) = self.invoke("get", server.as_bytes())? else { return Ok(None) };
         // The parse error is dropped, since it may contain the secret.
-        let malformed = |_| self.failed("get", io::Error::other("its output is not valid credentials JSON"));
+        let malformed = |_| self.helper_error("get", io::Error::other("its output is not valid credentials JSON"));
         let Account { username, secret, .. } = serde_json::from_str(&answer).map_err(malformed)?;
         Ok(Some(match username.as_str() {
             TOKEN_USER => Credentials { identity_token: Some(secret), ..Credentials::default() },
@@ -58,32 +58,32 @@ impl Helper<'_> {
     /// Stores a user name and password for a server.
     pub(super) fn store(&self, server: &str, username: &str, password: &str) -> Result<(), AuthError> {
         let account = Account { server: server.into(), username: username.into(), secret: password.into() };
-        let account = serde_json::to_vec(&account).map_err(|error| self.failed("store", error.into()))?;
-        match self.ask("store", &account)? {
+        let account = serde_json::to_vec(&account).map_err(|error| self.helper_error("store", error.into()))?;
+        match self.invoke("store", &account)? {
             Some(_) => Ok(()),
-            None => Err(self.failed("store", io::Error::other(NOTHING_KEPT))),
+            None => Err(self.helper_error("store", io::Error::other(NOT_FOUND_MESSAGE))),
         }
     }
 
     /// Has it forget what it keeps for a server. False if that is nothing.
     pub(super) fn erase(&self, server: &str) -> Result<bool, AuthError> {
-        Ok(self.ask("erase", server.as_bytes())?.is_some())
+        Ok(self.invoke("erase", server.as_bytes())?.is_some())
     }
 
     /// Its answer; `None` if it keeps nothing.
-    fn ask(&self, verb: &'static str, question: &[u8]) -> Result<Option<String>, AuthError> {
-        let answered = self.find().and_then(|program| run(&program, verb, question));
-        let (status, answer) = answered.map_err(|error| self.failed(verb, error))?;
+    fn invoke(&self, verb: &'static str, question: &[u8]) -> Result<Option<String>, AuthError> {
+        let answered = self.find_executable().and_then(|program| run_helper(&program, verb, question));
+        let (status, answer) = answered.map_err(|error| self.helper_error(verb, error))?;
         if status.success() {
             return Ok(Some(answer));
         }
         match answer.trim() {
-            NOTHING_KEPT => Ok(None),
-            words => Err(self.failed(verb, io::Error::other(format!("{status}: {words}")))),
+            NOT_FOUND_MESSAGE => Ok(None),
+            words => Err(self.helper_error(verb, io::Error::other(format!("{status}: {words}")))),
         }
     }
 
-    fn find(&self) -> io::Result<PathBuf> {
+    fn find_executable(&self) -> io::Result<PathBuf> {
         // Nothing that leads to another directory.
         if !is_object_name(self.name) {
             return Err(io::Error::other("this is not the name of a program"));
@@ -91,7 +91,7 @@ impl Helper<'_> {
         let is_program = |path: &PathBuf| {
             path.metadata().is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
         };
-        let found = self.directories.iter().map(|directory| directory.join(self.program())).find(is_program);
+        let found = self.directories.iter().map(|directory| directory.join(self.executable_name())).find(is_program);
         found.ok_or_else(|| {
             io::Error::other(
                 "it is not in PATH: install it, or remove it from credsStore and credHelpers in config.json",
@@ -99,27 +99,28 @@ impl Helper<'_> {
         })
     }
 
-    fn program(&self) -> String {
+    fn executable_name(&self) -> String {
         format!("docker-credential-{}", self.name)
     }
 
-    fn failed(&self, verb: &'static str, source: io::Error) -> AuthError {
-        AuthError::Helper { program: self.program(), verb, source }
+    fn helper_error(&self, verb: &'static str, source: io::Error) -> AuthError {
+        AuthError::Helper { program: self.executable_name(), verb, source }
     }
 }
 
 /// Runs a program to its end; returns what it answers.
-fn run(program: &Path, verb: &str, question: &[u8]) -> io::Result<(ExitStatus, String)> {
+fn run_helper(program: &Path, verb: &str, question: &[u8]) -> io::Result<(ExitStatus, String)> {
     let file = |name: &str| memfd_create(name, MemfdFlags::CLOEXEC).map(File::from);
     let (mut input, mut output) = (file("question")?, file("answer")?);
     input.write_all(question)?;
     input.rewind()?;
     let mut child = Command::new(program).arg(verb).stdin(input).stdout(output.try_clone()?).spawn()?;
-    let status = end_within(&mut child, PATIENCE)?;
-    let status = status.ok_or_else(|| io::Error::other(format!("no answer after {} seconds", PATIENCE.as_secs())))?;
+    let status = wait_or_kill(&mut child, HELPER_TIMEOUT)?;
+    let status =
+        status.ok_or_else(|| io::Error::other(format!("no answer after {} seconds", HELPER_TIMEOUT.as_secs())))?;
     let mut answer = String::new();
     output.rewind()?;
-    output.take(ANSWER_BYTES_MAX).read_to_string(&mut answer)?;
+    output.take(OUTPUT_BYTES_MAX).read_to_string(&mut answer)?;
     Ok((status, answer))
 }
 
@@ -155,7 +156,7 @@ exit 1
             fs::write(&path, text).unwrap();
             fs::set_permissions(&path, Permissions::from_mode(0o755)).unwrap();
         }
-        let helper = |name| Helper { name, directories: &directories };
+        let helper = |name| CredentialHelper { name, directories: &directories };
         let keeper = helper("kept");
         assert_eq!(keeper.get("r.example").unwrap(), None);
         keeper.store("r.example", "me", "a \"secret\"").unwrap();

@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value};
 use skep_common::files::{Durability, replace};
 
-use super::files::{self, normal_key, server_key};
+use super::files::{self, normalize_key, server_key};
 use super::{AuthError, CredentialFiles};
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::environment::Environment;
 use crate::reference::{DEFAULT_DOMAIN, Reference};
 use crate::registries::{Registries, RegistriesError};
@@ -88,9 +88,15 @@ pub async fn check_login(
 ///
 /// # Errors
 /// If the name is none of a registry, or a file cannot be read or understood.
-pub fn kept_login(server: Option<&str>, files: &CredentialFiles) -> Result<Option<Credentials>, AuthError> {
+pub fn stored_login(server: Option<&str>, files: &CredentialFiles) -> Result<Option<Credentials>, AuthError> {
     let kept = files.find(&registry_name(server)?, "")?.credentials;
     Ok(kept.filter(|kept| !kept.username.is_empty() && !kept.password.is_empty()))
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `stored_login`")]
+pub fn kept_login(server: Option<&str>, files: &CredentialFiles) -> Result<Option<Credentials>, AuthError> {
+    stored_login(server, files)
 }
 
 /// Checks a user and a password with a registry (docker.io if none is named), and keeps them.
@@ -107,26 +113,26 @@ pub async fn login(
     let path = options.file.clone().ok_or(AuthError::NoHome)?;
     let (name, credentials) = (server.clone(), Credentials::basic(username, password));
     let directories = options.program_directories.clone();
-    let file = aside(move || keep(path, &directories, &name, &credentials)).await?;
+    let file = run_blocking(move || store_credentials(path, &directories, &name, &credentials)).await?;
     Ok(LoginOutcome { server, file })
 }
 
 /// Hands credentials to the program that the file names for them, or writes them into the file, which is returned then.
-fn keep(
+fn store_credentials(
     path: PathBuf,
     directories: &[PathBuf],
     server: &str,
     credentials: &Credentials,
 ) -> Result<Option<PathBuf>, AuthError> {
     let config = files::read(&path)?.unwrap_or_default();
-    let helper = config.helper(normal_key(server), directories);
+    let helper = config.helper(normalize_key(server), directories);
     // Docker leaves an empty entry where a program has them.
     let mut entry = Map::new();
     match &helper {
         Some(helper) => helper.store(server, &credentials.username, &credentials.password)?,
         None => _ = entry.insert("auth".to_owned(), Value::String(credentials.to_basic())),
     }
-    edit(&path, |config| {
+    edit_config_file(&path, |config| {
         change_auths(config, |auths| auths.insert(server.to_owned(), Value::Object(entry)));
         true
     })?;
@@ -143,10 +149,10 @@ pub fn logout(server: Option<&str>, path: &Path, directories: &[PathBuf]) -> Res
     let server = server_key(&registry);
     let mut removed = false;
     if let Some(config) = files::read(path)? {
-        edit(path, |config| {
+        edit_config_file(path, |config| {
             let has_entry = change_auths(config, |auths| {
                 let before = auths.len();
-                auths.retain(|key, _| normal_key(key) != registry);
+                auths.retain(|key, _| normalize_key(key) != registry);
                 auths.len() < before
             });
             removed = has_entry;
@@ -164,7 +170,7 @@ fn registry_name(server: Option<&str>) -> Result<String, AuthError> {
     let Some(server) = server.filter(|server| !server.is_empty()) else {
         return Ok(DEFAULT_DOMAIN.into());
     };
-    let name = normal_key(server);
+    let name = normalize_key(server);
     match format!("{name}/skep").parse::<Reference>() {
         Ok(reference) if reference.domain() == name => Ok(name.into()),
         // A name without dot or port is a registry all the same when it is given as one.
@@ -185,7 +191,7 @@ fn change_auths<T>(config: &mut Map<String, Value>, change: impl FnOnce(&mut Map
 }
 
 /// Changes the file under a lock on its directory; `change` tells whether to write.
-fn edit(path: &Path, change: impl FnOnce(&mut Map<String, Value>) -> bool) -> Result<(), AuthError> {
+fn edit_config_file(path: &Path, change: impl FnOnce(&mut Map<String, Value>) -> bool) -> Result<(), AuthError> {
     let writing = |source: io::Error| AuthError::Write { path: path.into(), source };
     // A link is kept, and what it points to is replaced.
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
@@ -238,7 +244,7 @@ mod tests {
         let entries = r#"{"https://index.docker.io/v1/":{"auth":"aHViOng="},"r.example":{"identitytoken":"t"}}"#;
         fs::write(&path, format!(r#"{{"auths":{entries}}}"#)).unwrap();
         let files = CredentialFiles::new(vec![path]);
-        let user = |server| kept_login(server, &files).unwrap().map(|kept| kept.username);
+        let user = |server| stored_login(server, &files).unwrap().map(|kept| kept.username);
         for server in [None, Some("docker.io"), Some("https://index.docker.io/v1/")] {
             assert_eq!(user(server).as_deref(), Some("hub"), "{server:?}");
         }
@@ -252,7 +258,7 @@ mod tests {
         let link = directory.path().join("link.json");
         fs::write(&real, r#"{"proxies":{"a":1},"auths":{"old":{"auth":"eDp5"}}}"#).unwrap();
         std::os::unix::fs::symlink(&real, &link).unwrap();
-        edit(&link, |config| {
+        edit_config_file(&link, |config| {
             change_auths(config, |auths| auths.insert("new".into(), Value::Null));
             true
         })
@@ -279,7 +285,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config.json");
         fs::write(&path, "{oops").unwrap();
-        assert!(matches!(edit(&path, |_| true), Err(AuthError::Malformed { .. })));
+        assert!(matches!(edit_config_file(&path, |_| true), Err(AuthError::Malformed { .. })));
         assert_eq!(fs::read_to_string(&path).unwrap(), "{oops");
     }
 }

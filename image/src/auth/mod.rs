@@ -9,7 +9,9 @@ mod login;
 
 pub use files::CredentialFiles;
 pub(crate) use files::StoredCredentials;
-pub use login::{LoginOptions, LoginOutcome, LogoutOutcome, check_login, kept_login, login, logout};
+#[allow(deprecated)]
+pub use login::kept_login;
+pub use login::{LoginOptions, LoginOutcome, LogoutOutcome, check_login, login, logout, stored_login};
 
 use std::io;
 use std::path::PathBuf;
@@ -126,7 +128,7 @@ impl AuthError {
 }
 
 /// Base64 in either padding: programs differ.
-fn lenient(alphabet: &base64::alphabet::Alphabet) -> GeneralPurpose {
+fn base64_any_padding(alphabet: &base64::alphabet::Alphabet) -> GeneralPurpose {
     let config = GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
     GeneralPurpose::new(alphabet, config)
 }
@@ -134,7 +136,7 @@ fn lenient(alphabet: &base64::alphabet::Alphabet) -> GeneralPurpose {
 /// The content of docker's `X-Registry-Auth`. docker-py writes capitals where it has asked a helper.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Header {
+struct RegistryAuthHeader {
     #[serde(alias = "Username", skip_serializing_if = "String::is_empty")]
     username: String,
     #[serde(alias = "Password", skip_serializing_if = "String::is_empty")]
@@ -152,11 +154,11 @@ impl Credentials {
     /// If it is malformed.
     pub fn from_registry_auth_header(header: &str) -> Result<Option<Credentials>, AuthError> {
         let malformed = |_| AuthError::MalformedHeader;
-        let bytes = lenient(&base64::alphabet::URL_SAFE).decode(header.trim()).map_err(malformed)?;
+        let bytes = base64_any_padding(&base64::alphabet::URL_SAFE).decode(header.trim()).map_err(malformed)?;
         if bytes.is_empty() {
             return Ok(None);
         }
-        let header: Header = serde_json::from_slice(&bytes).map_err(|_| AuthError::MalformedHeader)?;
+        let header: RegistryAuthHeader = serde_json::from_slice(&bytes).map_err(|_| AuthError::MalformedHeader)?;
         let credentials = Credentials {
             username: header.username,
             password: header.password,
@@ -169,7 +171,7 @@ impl Credentials {
     /// Writes docker's `X-Registry-Auth`.
     #[must_use]
     pub fn to_registry_auth_header(&self) -> String {
-        let header = Header {
+        let header = RegistryAuthHeader {
             username: self.username.clone(),
             password: self.password.clone(),
             identitytoken: self.identity_token.clone(),
@@ -181,7 +183,7 @@ impl Credentials {
 
     /// Reads the value of `auth` in files.
     fn from_basic(encoded: &str) -> Option<Credentials> {
-        let bytes = lenient(&base64::alphabet::STANDARD).decode(encoded.trim()).ok()?;
+        let bytes = base64_any_padding(&base64::alphabet::STANDARD).decode(encoded.trim()).ok()?;
         let text = String::from_utf8(bytes).ok()?;
         let (username, password) = text.split_once(':')?;
         Some(Credentials::basic(username, password.trim_end_matches('\0')))

@@ -11,9 +11,9 @@ use super::LoadError;
 use crate::config::CONFIG_BYTES_MAX;
 use crate::digest::Digest;
 use crate::pull::{LayerEvent, Progress};
-use crate::stage::{Incoming, StageError, Staged, stage};
-use crate::store::{Holds, ImageStore, Work};
-use crate::unpack::{Files, ListedFile, UnpackError, is_archive};
+use crate::stage::{LayerStream, StageError, StagedLayer, stage};
+use crate::store::{GcRoots, ImageStore, WorkDir};
+use crate::unpack::{ArchiveFiles, ListedFile, UnpackError, is_archive};
 
 /// Where an OCI layout keeps its blobs.
 pub(super) const BLOBS: &str = "blobs/";
@@ -29,20 +29,20 @@ pub(crate) fn blob_name(digest: &Digest) -> String {
 }
 
 /// The digest that a file is called by, if it is a blob's.
-pub(super) fn digest_in(name: &str) -> Option<Digest> {
+pub(super) fn digest_from_name(name: &str) -> Option<Digest> {
     name.trim_start_matches("./").strip_prefix(BLOBS)?.replacen('/', ":", 1).parse().ok()
 }
 
 /// Rejects a file whose digest differs from the one in its name. A link can put any file in a blob's place.
-fn check(name: &str, digest_like: impl FnOnce(&Digest) -> Digest) -> Result<(), LoadError> {
-    match digest_in(name).map(|claimed| (claimed, digest_like(&claimed))) {
+fn verify_named_digest(name: &str, digest_like: impl FnOnce(&Digest) -> Digest) -> Result<(), LoadError> {
+    match digest_from_name(name).map(|claimed| (claimed, digest_like(&claimed))) {
         Some((claimed, actual)) if claimed != actual => Err(LoadError::WrongDigest { name: name.to_owned(), actual }),
         _ => Ok(()),
     }
 }
 
 /// A file of the archive.
-enum Content {
+enum ArchiveEntry {
     Document(Vec<u8>),
     Layer(Layer),
     Link(String),
@@ -56,55 +56,55 @@ pub(super) struct Layer {
     pub(super) diff_id: Digest,
     pub(super) blob: Digest,
     /// `None` if the store had it.
-    pub(super) staged: Option<Arc<Staged>>,
+    pub(super) staged: Option<Arc<StagedLayer>>,
 }
 
 /// The files by name.
 #[derive(Default)]
-pub(super) struct Contents {
-    files: BTreeMap<String, Content>,
+pub(super) struct ArchiveContents {
+    files: BTreeMap<String, ArchiveEntry>,
     documents_bytes: usize,
 }
 
 /// The state of reading one archive.
-pub(super) struct Reader<'a> {
+pub(super) struct ArchiveReader<'a> {
     pub(super) store: &'a ImageStore,
-    pub(super) work: &'a Work,
+    pub(super) work: &'a WorkDir,
     pub(super) progress: &'a dyn Progress,
     /// What the store had, and must keep.
-    pub(super) held: Holds,
+    pub(super) held: GcRoots,
     /// The layers of the store, by the blobs that they were unpacked from.
     pub(super) known: BTreeMap<Digest, Digest>,
     /// How many layers were staged: each has a directory of its own, whatever the archive calls it.
     pub(super) staged: usize,
 }
 
-impl Reader<'_> {
-    pub(super) fn read(&mut self, archive: impl BufRead) -> Result<Contents, LoadError> {
-        let mut files = Files::new(archive);
-        let mut contents = Contents::default();
+impl ArchiveReader<'_> {
+    pub(super) fn read(&mut self, archive: impl BufRead) -> Result<ArchiveContents, LoadError> {
+        let mut files = ArchiveFiles::new(archive);
+        let mut contents = ArchiveContents::default();
         while let Some(file) = files.next().map_err(LoadError::Archive)? {
-            contents.count(file.name.len() + file.target.as_ref().map_or(0, String::len))?;
-            let content = self.content(&mut files, &file, &mut contents)?;
+            contents.charge_memory(file.name.len() + file.target.as_ref().map_or(0, String::len))?;
+            let content = self.read_entry(&mut files, &file, &mut contents)?;
             contents.files.insert(file.name, content);
         }
         Ok(contents)
     }
 
-    fn content(
+    fn read_entry(
         &mut self,
         data: &mut impl Read,
         file: &ListedFile,
-        contents: &mut Contents,
-    ) -> Result<Content, LoadError> {
+        contents: &mut ArchiveContents,
+    ) -> Result<ArchiveEntry, LoadError> {
         if let Some(target) = &file.target {
-            return Ok(Content::Link(target.clone()));
+            return Ok(ArchiveEntry::Link(target.clone()));
         }
-        let claimed = digest_in(&file.name);
+        let claimed = digest_from_name(&file.name);
         if let Some(blob) = claimed
             && let Some(layer) = self.known_layer(blob)?
         {
-            return Ok(Content::Layer(layer));
+            return Ok(ArchiveEntry::Layer(layer));
         }
         let mut start = Vec::new();
         data.by_ref().take(HEADER_BYTES).read_to_end(&mut start).map_err(LoadError::Read)?;
@@ -112,10 +112,10 @@ impl Reader<'_> {
             return self.layer(start.chain(data), file, claimed);
         }
         data.read_to_end(&mut start).map_err(LoadError::Read)?;
-        contents.count(start.len())?;
-        Ok(match check(&file.name, |claimed| claimed.of_same_kind(&start)) {
-            Ok(()) => Content::Document(start),
-            Err(error) => Content::Refused(error),
+        contents.charge_memory(start.len())?;
+        Ok(match verify_named_digest(&file.name, |claimed| claimed.digest_with_same_algorithm(&start)) {
+            Ok(()) => ArchiveEntry::Document(start),
+            Err(error) => ArchiveEntry::Refused(error),
         })
     }
 
@@ -125,7 +125,7 @@ impl Reader<'_> {
         // Held first, so that it is still there afterwards if it is now.
         if !self.held.layers.contains(&diff_id) && self.store.has_layer(&diff_id)? {
             self.held.layers.insert(diff_id);
-            self.store.hold(self.work, &self.held)?;
+            self.store.protect_from_gc(self.work, &self.held)?;
         }
         // One whose own archive is lost is made whole by this one.
         let is_whole = self.store.has_layer(&diff_id)? && self.store.has_archive(&diff_id);
@@ -133,39 +133,47 @@ impl Reader<'_> {
         Ok(is_here.then_some(Layer { diff_id, blob, staged: None }))
     }
 
-    fn layer(&mut self, data: impl Read, file: &ListedFile, claimed: Option<Digest>) -> Result<Content, LoadError> {
+    fn layer(
+        &mut self,
+        data: impl Read,
+        file: &ListedFile,
+        claimed: Option<Digest>,
+    ) -> Result<ArchiveEntry, LoadError> {
         self.staged += 1;
         let number = self.staged;
         let [copy, directory] = ["blob", "layer"].map(|name| self.work.path().join(format!("{name}-{number}")));
-        let shown = claimed.unwrap_or_else(|| shown_name(&file.name));
+        let shown = claimed.unwrap_or_else(|| progress_id(&file.name));
         let tell = |current| self.progress.layer(&shown, LayerEvent::Loading { current, total: file.size });
-        let data = Told { data, read: 0, told: 0, tell };
-        let mut incoming = Incoming::new(data, Some(&copy), claimed.as_ref(), Arc::default())?.eager();
+        let data = ProgressReader { data, read: 0, told: 0, tell };
+        let mut incoming =
+            LayerStream::new(data, Some(&copy), claimed.as_ref(), Arc::default())?.with_eager_writeback();
         match stage(&mut incoming, &directory) {
             Ok(staged) => {
                 self.progress.layer(&shown, LayerEvent::Loading { current: file.size, total: file.size });
-                let Staged { diff_id, blob, .. } = staged;
-                Ok(Content::Layer(Layer { diff_id, blob, staged: Some(Arc::new(staged)) }))
+                let StagedLayer { diff_id, blob, .. } = staged;
+                Ok(ArchiveEntry::Layer(Layer { diff_id, blob, staged: Some(Arc::new(staged)) }))
             }
-            Err(error @ (StageError::Read(_) | StageError::Store(_))) => Err(LoadError::of_layer(&file.name, error)),
-            Err(error) => Ok(Content::Refused(LoadError::of_layer(&file.name, error))),
+            Err(error @ (StageError::Read(_) | StageError::Store(_))) => {
+                Err(LoadError::from_stage_error(&file.name, error))
+            }
+            Err(error) => Ok(ArchiveEntry::Refused(LoadError::from_stage_error(&file.name, error))),
         }
     }
 }
 
 /// Old archives name a layer's directory by 64 digits, which serve to show it as well as any.
-fn shown_name(name: &str) -> Digest {
+fn progress_id(name: &str) -> Digest {
     let directory = name.split('/').next().unwrap_or_default();
     Digest::from_hex(directory).unwrap_or_else(|| Digest::of(name.as_bytes()))
 }
 
-impl Contents {
+impl ArchiveContents {
     pub(super) fn has(&self, name: &str) -> bool {
         self.files.contains_key(name)
     }
 
     /// Counts what is kept in memory.
-    fn count(&mut self, bytes: usize) -> Result<(), LoadError> {
+    fn charge_memory(&mut self, bytes: usize) -> Result<(), LoadError> {
         self.documents_bytes += bytes;
         if self.documents_bytes <= DOCUMENTS_BYTES_MAX {
             return Ok(());
@@ -177,22 +185,22 @@ impl Contents {
     pub(super) fn document(&mut self, name: &str) -> Result<Vec<u8>, LoadError> {
         let found = self.resolve(name);
         let bytes = match self.files.get(&found) {
-            Some(Content::Document(bytes)) => bytes.clone(),
-            _ => return Err(self.refusal(found)),
+            Some(ArchiveEntry::Document(bytes)) => bytes.clone(),
+            _ => return Err(self.take_error(found)),
         };
         // A short archive can name a long document for each of thousands of images.
-        self.count(bytes.len())?;
-        check(name, |claimed| claimed.of_same_kind(&bytes))?;
+        self.charge_memory(bytes.len())?;
+        verify_named_digest(name, |claimed| claimed.digest_with_same_algorithm(&bytes))?;
         Ok(bytes)
     }
 
     pub(super) fn layer(&mut self, name: &str) -> Result<Layer, LoadError> {
         let found = self.resolve(name);
         let layer = match self.files.get(&found) {
-            Some(Content::Layer(layer)) => layer.clone(),
-            _ => return Err(self.refusal(found)),
+            Some(ArchiveEntry::Layer(layer)) => layer.clone(),
+            _ => return Err(self.take_error(found)),
         };
-        check(name, |_| layer.blob)?;
+        verify_named_digest(name, |_| layer.blob)?;
         Ok(layer)
     }
 
@@ -201,30 +209,30 @@ impl Contents {
         let mut name = name.trim_start_matches("./");
         for _ in 0..LINKS_MAX {
             match self.files.get(name) {
-                Some(Content::Link(target)) => name = target,
+                Some(ArchiveEntry::Link(target)) => name = target,
                 _ => break,
             }
         }
         name.to_owned()
     }
 
-    fn refusal(&mut self, name: String) -> LoadError {
+    fn take_error(&mut self, name: String) -> LoadError {
         match self.files.remove(&name) {
-            Some(Content::Refused(error)) => error,
+            Some(ArchiveEntry::Refused(error)) => error,
             _ => LoadError::Missing { name },
         }
     }
 }
 
 /// A stream that tells how much of it was read.
-struct Told<R, F> {
+struct ProgressReader<R, F> {
     data: R,
     read: u64,
     told: u64,
     tell: F,
 }
 
-impl<R: Read, F: Fn(u64)> Read for Told<R, F> {
+impl<R: Read, F: Fn(u64)> Read for ProgressReader<R, F> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         let count = self.data.read(buffer)?;
         self.read += count as u64;
@@ -242,8 +250,8 @@ mod tests {
 
     #[test]
     fn a_document_counts_as_often_as_it_is_asked_for() {
-        let mut contents = Contents::default();
-        contents.files.insert("config".to_owned(), Content::Document(vec![0; 1 << 20]));
+        let mut contents = ArchiveContents::default();
+        contents.files.insert("config".to_owned(), ArchiveEntry::Document(vec![0; 1 << 20]));
         let had = (0..1000).take_while(|_| contents.document("config").is_ok()).count();
         assert_eq!(had << 20, DOCUMENTS_BYTES_MAX);
     }

@@ -134,7 +134,7 @@ impl LoadError {
     }
 
     /// Names the layer that could not be taken.
-    pub(crate) fn of_layer(name: &str, error: StageError) -> LoadError {
+    pub(crate) fn from_stage_error(name: &str, error: StageError) -> LoadError {
         let name = name.to_owned();
         match error {
             StageError::Read(source) => LoadError::Read(source),

@@ -29,9 +29,9 @@ use crate::manifest::{Descriptor, INDEX_DEPTH_MAX, Manifest};
 use crate::platform::Platform;
 use crate::pull::Progress;
 use crate::reference::Reference;
-use crate::store::{Holds, ImageRecord, ImageStore, Work};
+use crate::store::{GcRoots, ImageRecord, ImageStore, WorkDir};
 use crate::unpack::decompress;
-use contents::{BLOBS, Contents, Layer, Reader, digest_in};
+use contents::{ArchiveContents, ArchiveReader, BLOBS, Layer, digest_from_name};
 
 pub(crate) use contents::blob_name;
 
@@ -55,7 +55,7 @@ pub struct Loaded {
 }
 
 /// An image of the archive.
-struct Candidate {
+struct ArchiveImage {
     id: ImageId,
     names: Vec<Reference>,
     /// From the archive's index down to the image's manifest; none in docker's format.
@@ -90,22 +90,22 @@ pub fn load(
     names: Option<&[Reference]>,
     progress: &dyn Progress,
 ) -> Result<Vec<Loaded>, LoadError> {
-    store.sweep_dead_work()?;
-    let work = store.start_work()?;
+    store.remove_stale_work_dirs()?;
+    let work = store.create_work_dir()?;
     let known = store.layers_by_blob()?;
-    let mut reader = Reader { store, work: &work, progress, held: Holds::default(), known, staged: 0 };
+    let mut reader = ArchiveReader { store, work: &work, progress, held: GcRoots::default(), known, staged: 0 };
     let (archive, _) = decompress(archive).map_err(LoadError::Archive)?;
     let contents = reader.read(BufReader::with_capacity(BUFFER_BYTES, archive))?;
     let held = reader.held;
-    let mut candidates = Search { contents, platform }.images()?;
+    let mut candidates = ImageFinder { contents, platform }.images()?;
     if let Some(wanted) = names {
         candidates.iter_mut().for_each(|image| image.names.retain(|name| wanted.contains(name)));
     }
-    candidates.into_iter().map(|candidate| enter(store, &work, &held, candidate)).collect()
+    candidates.into_iter().map(|candidate| install_image(store, &work, &held, candidate)).collect()
 }
 
 /// Moves an image's layers and blobs into the store, then tags the image.
-fn enter(store: &ImageStore, work: &Work, held: &Holds, image: Candidate) -> Result<Loaded, LoadError> {
+fn install_image(store: &ImageStore, work: &WorkDir, held: &GcRoots, image: ArchiveImage) -> Result<Loaded, LoadError> {
     let id = image.id;
     let manifests = image.manifests.iter().map(|(digest, _)| *digest);
     let blobs: BTreeSet<Digest> = image.layers.iter().map(|layer| layer.blob).chain(manifests).chain([id.0]).collect();
@@ -113,7 +113,7 @@ fn enter(store: &ImageStore, work: &Work, held: &Holds, image: Candidate) -> Res
     held.images.insert(id);
     held.blobs.extend(&blobs);
     held.layers.extend(&image.document.diff_ids);
-    store.hold(work, &held)?;
+    store.protect_from_gc(work, &held)?;
     for staged in image.layers.iter().filter_map(|layer| layer.staged.as_ref()) {
         staged.install_if_missing(store)?;
     }
@@ -123,7 +123,7 @@ fn enter(store: &ImageStore, work: &Work, held: &Holds, image: Candidate) -> Res
     store.put_blob_if_missing(work, &id.0, &image.config, true)?;
     let mut taken = Vec::new();
     for name in &image.names {
-        taken.extend(store.id_of(name)?.filter(|other| *other != id).map(|other| (name.clone(), other)));
+        taken.extend(store.lookup_image_id(name)?.filter(|other| *other != id).map(|other| (name.clone(), other)));
     }
     let manifest = image.manifests.last().map(|(digest, _)| *digest);
     let record = ImageRecord { manifest, blobs, layers: image.document.diff_ids, ..ImageRecord::default() };
@@ -132,17 +132,17 @@ fn enter(store: &ImageStore, work: &Work, held: &Holds, image: Candidate) -> Res
 }
 
 /// What to look for in an archive that was read.
-struct Search<'a> {
-    contents: Contents,
+struct ImageFinder<'a> {
+    contents: ArchiveContents,
     platform: Option<&'a Platform>,
 }
 
-impl Search<'_> {
-    fn images(mut self) -> Result<Vec<Candidate>, LoadError> {
+impl ImageFinder<'_> {
+    fn images(mut self) -> Result<Vec<ArchiveImage>, LoadError> {
         let found = if self.contents.has(INDEX) {
-            self.of_layout()?
+            self.read_oci_layout()?
         } else if self.contents.has(DOCKER_MANIFEST) {
-            self.of_docker()?
+            self.read_docker_manifest()?
         } else if self.contents.has("repositories") {
             let reason = "it is in the format of docker before 1.10: save the image again with a current one";
             return Err(LoadError::NoImage { reason });
@@ -152,40 +152,41 @@ impl Search<'_> {
         };
         let Some(wanted) = self.platform else { return Ok(found) };
         let offered: BTreeSet<String> = found.iter().map(|image| image.document.platform().to_string()).collect();
-        let found: Vec<Candidate> = found.into_iter().filter(|image| wanted.runs(&image.document.platform())).collect();
+        let found: Vec<ArchiveImage> =
+            found.into_iter().filter(|image| wanted.runs(&image.document.platform())).collect();
         match found.is_empty() {
             false => Ok(found),
             true => Err(no_platform(wanted, offered)),
         }
     }
 
-    fn of_layout(&mut self) -> Result<Vec<Candidate>, LoadError> {
+    fn read_oci_layout(&mut self) -> Result<Vec<ArchiveImage>, LoadError> {
         let bytes = self.contents.document(INDEX)?;
         let index = Manifest::parse(&Digest::of(&bytes), &bytes).map_err(LoadError::Manifest)?;
         let Manifest::Index(entries) = index else {
             return Err(LoadError::NoImage { reason: "its index.json is not an image index" });
         };
-        let wanted = self.wanted(&entries);
+        let wanted = self.select_manifests(&entries);
         if wanted.is_empty() {
             return Err(match entries.is_empty() {
                 true => LoadError::NoImage { reason: "its index.json lists no manifests" },
                 false => self.no_platform(entries.iter()),
             });
         }
-        wanted.into_iter().map(|(digest, names)| self.manifest(digest, names)).collect()
+        wanted.into_iter().map(|(digest, names)| self.resolve_manifest(digest, names)).collect()
     }
 
     /// The manifests of the outer index with their names: of those that go by one name, the one to take.
-    fn wanted(&self, entries: &[Descriptor]) -> BTreeMap<Digest, Vec<Reference>> {
+    fn select_manifests(&self, entries: &[Descriptor]) -> BTreeMap<Digest, Vec<Reference>> {
         let mut by_name: BTreeMap<Option<Reference>, Vec<&Descriptor>> = BTreeMap::new();
         for entry in entries {
-            by_name.entry(name_of(entry)).or_default().push(entry);
+            by_name.entry(annotated_name(entry)).or_default().push(entry);
         }
         let mut wanted: BTreeMap<Digest, Vec<Reference>> = BTreeMap::new();
         for (name, rivals) in by_name {
             match name {
                 Some(name) => {
-                    let chosen = self.choose(&rivals).map(|position| rivals[position].digest);
+                    let chosen = self.choose_entry(&rivals).map(|position| rivals[position].digest);
                     chosen.into_iter().for_each(|digest| wanted.entry(digest).or_default().push(name.clone()));
                 }
                 None => rivals.iter().filter(|entry| is_image(entry)).for_each(|entry| {
@@ -197,7 +198,7 @@ impl Search<'_> {
     }
 
     /// The best of the entries that are in the archive. Where none is for this machine, any is better than nothing.
-    fn choose(&self, entries: &[&Descriptor]) -> Option<usize> {
+    fn choose_entry(&self, entries: &[&Descriptor]) -> Option<usize> {
         let here = |entry: &&Descriptor| self.contents.has(&blob_name(&entry.digest));
         let present: Vec<usize> = (0..entries.len()).filter(|position| here(&entries[*position])).collect();
         let offered = || present.iter().map(|position| entries[*position].platform.as_ref());
@@ -216,7 +217,7 @@ impl Search<'_> {
     }
 
     /// Walks from a digest to an image.
-    fn manifest(&mut self, digest: Digest, names: Vec<Reference>) -> Result<Candidate, LoadError> {
+    fn resolve_manifest(&mut self, digest: Digest, names: Vec<Reference>) -> Result<ArchiveImage, LoadError> {
         let mut next = digest;
         let mut manifests = Vec::new();
         for _ in 0..INDEX_DEPTH_MAX {
@@ -226,7 +227,7 @@ impl Search<'_> {
             match parsed {
                 Manifest::Index(entries) => {
                     let entries: Vec<&Descriptor> = entries.iter().collect();
-                    let Some(position) = self.choose(&entries) else {
+                    let Some(position) = self.choose_entry(&entries) else {
                         return Err(self.no_platform(entries.into_iter()));
                     };
                     next = entries[position].digest;
@@ -234,14 +235,14 @@ impl Search<'_> {
                 Manifest::Image(image) => {
                     let config = blob_name(&image.config.digest);
                     let layers = image.layers.iter().map(|layer| blob_name(&layer.digest)).collect();
-                    return self.candidate(names, manifests, &config, layers);
+                    return self.assemble_image(names, manifests, &config, layers);
                 }
             }
         }
         Err(LoadError::NoImage { reason: "its indexes are nested too deeply" })
     }
 
-    fn of_docker(&mut self) -> Result<Vec<Candidate>, LoadError> {
+    fn read_docker_manifest(&mut self) -> Result<Vec<ArchiveImage>, LoadError> {
         let bytes = self.contents.document(DOCKER_MANIFEST)?;
         let malformed = |source| LoadError::Malformed { name: DOCKER_MANIFEST.into(), source };
         let entries: Vec<DockerEntry> = serde_json::from_slice(&bytes).map_err(malformed)?;
@@ -249,7 +250,7 @@ impl Search<'_> {
         for entry in entries {
             let names = entry.repo_tags.iter().flatten().filter_map(|name| name.parse().ok());
             let names = names.filter(|name: &Reference| name.digest().is_none()).collect();
-            found.push(self.candidate(names, Vec::new(), &entry.config, entry.layers.unwrap_or_default())?);
+            found.push(self.assemble_image(names, Vec::new(), &entry.config, entry.layers.unwrap_or_default())?);
         }
         match found.is_empty() {
             false => Ok(found),
@@ -257,16 +258,16 @@ impl Search<'_> {
         }
     }
 
-    fn candidate(
+    fn assemble_image(
         &mut self,
         names: Vec<Reference>,
         manifests: Vec<(Digest, Vec<u8>)>,
         config: &str,
         layers: Vec<String>,
-    ) -> Result<Candidate, LoadError> {
+    ) -> Result<ArchiveImage, LoadError> {
         let bytes = self.contents.document(config)?;
         // As the manifest calls it, so that an image has the id that it had where it was saved.
-        let id = ImageId(digest_in(config).unwrap_or_else(|| Digest::of(&bytes)));
+        let id = ImageId(digest_from_name(config).unwrap_or_else(|| Digest::of(&bytes)));
         let document = ConfigDocument::parse(&id.0, &bytes).map_err(LoadError::Config)?;
         if layers.len() != document.diff_ids.len() {
             return Err(LoadError::LayerCount { layers: layers.len(), diff_ids: document.diff_ids.len() });
@@ -280,12 +281,12 @@ impl Search<'_> {
             }
             found.push(layer);
         }
-        Ok(Candidate { id, names, manifests, config: bytes, document, layers: found })
+        Ok(ArchiveImage { id, names, manifests, config: bytes, document, layers: found })
     }
 }
 
 /// The name that an index gives an entry. A mere tag names nothing: of which repository, it does not say.
-fn name_of(entry: &Descriptor) -> Option<Reference> {
+fn annotated_name(entry: &Descriptor) -> Option<Reference> {
     let full = entry.annotations.get(NAME_ANNOTATION);
     let name = full.or_else(|| entry.annotations.get(TAG_ANNOTATION).filter(|name| name.contains([':', '/'])))?;
     name.parse().ok().filter(|name: &Reference| name.digest().is_none())

@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 
 use super::{PolicyError, scopes};
-use crate::registry::files_ending;
+use crate::registry::files_with_extension;
 
 /// What each directory says of each scope.
 #[derive(Debug)]
-pub(crate) struct Attachments {
+pub(crate) struct AttachmentConfig {
     directories: Vec<BTreeMap<String, bool>>,
 }
 
@@ -31,24 +31,24 @@ struct WireSection {
     use_sigstore_attachments: Option<bool>,
 }
 
-impl Attachments {
+impl AttachmentConfig {
     /// Reads the `registries.d` of each of these directories, where there is one.
-    pub(crate) fn load(directories: &[PathBuf]) -> Result<Attachments, PolicyError> {
-        let said = directories.iter().map(|directory| read(&directory.join("registries.d")));
-        Ok(Attachments { directories: said.collect::<Result<_, _>>()? })
+    pub(crate) fn load(directories: &[PathBuf]) -> Result<AttachmentConfig, PolicyError> {
+        let said = directories.iter().map(|directory| read_registries_d(&directory.join("registries.d")));
+        Ok(AttachmentConfig { directories: said.collect::<Result<_, _>>()? })
     }
 
     /// Whether signatures are looked for beside an image, by the place that it comes from and its tag or digest.
-    pub(crate) fn are_beside(&self, place: &str, suffix: &str) -> bool {
+    pub(crate) fn uses_sigstore_attachments(&self, place: &str, suffix: &str) -> bool {
         let scopes = scopes(place, suffix);
         let said = self.directories.iter().find_map(|said| scopes.iter().find_map(|scope| said.get(scope)));
         said.copied().unwrap_or(false)
     }
 }
 
-fn read(directory: &Path) -> Result<BTreeMap<String, bool>, PolicyError> {
+fn read_registries_d(directory: &Path) -> Result<BTreeMap<String, bool>, PolicyError> {
     let mut said = BTreeMap::new();
-    for path in files_ending(directory, "yaml") {
+    for path in files_with_extension(directory, "yaml") {
         let text = fs::read_to_string(&path).map_err(|source| PolicyError::Read { path: path.clone(), source })?;
         let malformed = |error: yaml_serde::Error| PolicyError::Attachments { path, reason: error.to_string() };
         let file: WireFile = yaml_serde::from_str(&text).map_err(malformed)?;

@@ -12,15 +12,15 @@ use super::signature::Signature;
 
 const STATEMENT_TYPE: &str = "application/vnd.in-toto+json";
 /// What is signed with a statement, before its length and itself.
-const PREAMBLE: &[u8] = b"DSSEv1 28 application/vnd.in-toto+json ";
+const DSSE_PREAMBLE: &[u8] = b"DSSEv1 28 application/vnd.in-toto+json ";
 /// What a statement has to be: others tell how an image was built, or what is in it.
-const KINDS: [&str; 2] = ["https://in-toto.io/Statement/v1", "https://sigstore.dev/cosign/sign/v1"];
+const EXPECTED_STATEMENT_TYPES: [&str; 2] = ["https://in-toto.io/Statement/v1", "https://sigstore.dev/cosign/sign/v1"];
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Bundle {
     dsse_envelope: Option<Envelope>,
-    message_signature: Option<OfMessage>,
+    message_signature: Option<MessageSignature>,
 }
 
 #[derive(Deserialize)]
@@ -28,16 +28,16 @@ struct Bundle {
 struct Envelope {
     payload: String,
     payload_type: String,
-    signatures: Vec<OfEnvelope>,
+    signatures: Vec<EnvelopeSignature>,
 }
 
 #[derive(Deserialize)]
-struct OfEnvelope {
+struct EnvelopeSignature {
     sig: String,
 }
 
 #[derive(Deserialize)]
-struct OfMessage {
+struct MessageSignature {
     signature: String,
 }
 
@@ -57,16 +57,16 @@ struct Subject {
 
 impl Signature {
     /// What a bundle has in it, which lies beside this manifest; `None` if it is of another kind.
-    pub(crate) fn in_bundle(bundle: &[u8], manifest: &Arc<[u8]>) -> Option<Signature> {
+    pub(crate) fn from_bundle(bundle: &[u8], manifest: &Arc<[u8]>) -> Option<Signature> {
         match serde_json::from_slice::<Bundle>(bundle).ok()? {
-            Bundle { dsse_envelope: None, message_signature: Some(OfMessage { signature }) } => {
+            Bundle { dsse_envelope: None, message_signature: Some(MessageSignature { signature }) } => {
                 Some(Signature { payload: Arc::clone(manifest), signature })
             }
             Bundle { dsse_envelope: Some(envelope), message_signature: None } => {
                 let statement = STANDARD.decode(envelope.payload).ok()?;
-                let [OfEnvelope { sig }] = <[OfEnvelope; 1]>::try_from(envelope.signatures).ok()?;
+                let [EnvelopeSignature { sig }] = <[EnvelopeSignature; 1]>::try_from(envelope.signatures).ok()?;
                 let length = format!("{} ", statement.len());
-                let payload = [PREAMBLE, length.as_bytes(), &statement].concat().into();
+                let payload = [DSSE_PREAMBLE, length.as_bytes(), &statement].concat().into();
                 (envelope.payload_type == STATEMENT_TYPE).then_some(Signature { payload, signature: sig })
             }
             Bundle { .. } => None,
@@ -75,11 +75,13 @@ impl Signature {
 }
 
 /// The digests that a statement is about; `None` if what was signed is none. The error says what is wrong with it.
-pub(super) fn stated(payload: &[u8]) -> Option<Result<Vec<String>, String>> {
-    let mut parts = payload.strip_prefix(PREAMBLE)?.splitn(2, |byte| *byte == b' ');
+pub(super) fn statement_digests(payload: &[u8]) -> Option<Result<Vec<String>, String>> {
+    let mut parts = payload.strip_prefix(DSSE_PREAMBLE)?.splitn(2, |byte| *byte == b' ');
     let statement = parts.nth(1)?;
     Some(match serde_json::from_slice::<Statement>(statement) {
-        Ok(Statement { kind, predicate_type, subject }) if [kind.as_str(), &predicate_type] == KINDS => {
+        Ok(Statement { kind, predicate_type, subject })
+            if [kind.as_str(), &predicate_type] == EXPECTED_STATEMENT_TYPES =>
+        {
             let digests = subject.into_iter().flat_map(|subject| subject.digest);
             Ok(digests.map(|(algorithm, hex)| format!("{algorithm}:{hex}")).collect())
         }

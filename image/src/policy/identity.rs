@@ -47,14 +47,14 @@ impl SignedIdentity {
             SignedIdentity::ExactReference { docker_reference } => is(docker_reference),
             SignedIdentity::ExactRepository { docker_repository } => is_in(docker_repository),
             SignedIdentity::RemapIdentity { prefix, signed_prefix } => {
-                remapped(image, prefix, signed_prefix).is_some_and(|expected| fits(&expected))
+                remap_prefix(image, prefix, signed_prefix).is_some_and(|expected| fits(&expected))
             }
         }
     }
 }
 
 /// An image with another beginning, if it has this one; `None` if that makes no name.
-fn remapped(image: &Reference, prefix: &str, signed_prefix: &str) -> Option<Reference> {
+fn remap_prefix(image: &Reference, prefix: &str, signed_prefix: &str) -> Option<Reference> {
     let name = image.name();
     let Some(rest) = name.strip_prefix(prefix).filter(|rest| rest.is_empty() || rest.starts_with('/')) else {
         return Some(image.clone());

@@ -11,11 +11,11 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 
 /// A public key, with a verifier for each signature algorithm that it may be used with.
 #[derive(Debug)]
-pub(super) struct Key(Vec<UnparsedPublicKey<Vec<u8>>>);
+pub(super) struct PublicKey(Vec<UnparsedPublicKey<Vec<u8>>>);
 
-impl Key {
+impl PublicKey {
     /// The first public key of a text; the error says what is wrong with it.
-    pub(super) fn from_pem(pem: &[u8]) -> Result<Key, &'static str> {
+    pub(super) fn from_pem(pem: &[u8]) -> Result<PublicKey, &'static str> {
         let der = SubjectPublicKeyInfoDer::from_pem_slice(pem).map_err(|_| "it is not in PEM, as PUBLIC KEY")?;
         let (_, info) = SubjectPublicKeyInfo::from_der(&der).map_err(|_| "it is malformed")?;
         let by = |algorithm: &'static dyn VerificationAlgorithm| {
@@ -23,24 +23,24 @@ impl Key {
         };
         let kind = &info.algorithm.algorithm;
         if *kind == OID_SIG_ED25519 {
-            return Ok(Key(vec![by(&signature::ED25519)]));
+            return Ok(PublicKey(vec![by(&signature::ED25519)]));
         }
         if *kind == OID_PKCS1_RSAENCRYPTION {
-            return Ok(Key(vec![by(&signature::RSA_PKCS1_2048_8192_SHA256)]));
+            return Ok(PublicKey(vec![by(&signature::RSA_PKCS1_2048_8192_SHA256)]));
         }
         let curve = info.algorithm.parameters.as_ref().and_then(|parameters| parameters.as_oid().ok());
         match curve.filter(|_| *kind == OID_KEY_TYPE_EC_PUBLIC_KEY) {
-            Some(curve) if curve == OID_EC_P256 => Ok(Key(vec![by(&signature::ECDSA_P256_SHA256_ASN1)])),
+            Some(curve) if curve == OID_EC_P256 => Ok(PublicKey(vec![by(&signature::ECDSA_P256_SHA256_ASN1)])),
             // SHA-256 was cosign's only hash for long, whatever the key.
             Some(curve) if curve == OID_NIST_EC_P384 => {
-                Ok(Key(vec![by(&signature::ECDSA_P384_SHA256_ASN1), by(&signature::ECDSA_P384_SHA384_ASN1)]))
+                Ok(PublicKey(vec![by(&signature::ECDSA_P384_SHA256_ASN1), by(&signature::ECDSA_P384_SHA384_ASN1)]))
             }
             _ => Err("it is of another kind than ECDSA on P-256 or P-384, Ed25519 and RSA"),
         }
     }
 
     /// Whether its owner has signed a message.
-    pub(super) fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
+    pub(super) fn verifies(&self, message: &[u8], signature: &[u8]) -> bool {
         self.0.iter().any(|way| way.verify(message, signature).is_ok())
     }
 }
@@ -80,9 +80,9 @@ mod tests {
 
     #[track_caller]
     fn check(pem: &str, signature: &[u8]) {
-        let key = Key::from_pem(pem.as_bytes()).unwrap();
-        assert!(key.has_signed(b"signed", signature));
-        assert!(!key.has_signed(b"another", signature) && !key.has_signed(b"signed", &signature[1..]));
+        let key = PublicKey::from_pem(pem.as_bytes()).unwrap();
+        assert!(key.verifies(b"signed", signature));
+        assert!(!key.verifies(b"another", signature) && !key.verifies(b"signed", &signature[1..]));
     }
 
     #[test]
@@ -102,7 +102,7 @@ mod tests {
         let pair = KeyPair::generate().unwrap();
         let cut = "-----BEGIN PUBLIC KEY-----\nMHYw\n-----END PUBLIC KEY-----\n".to_owned();
         for (text, words) in [("x".to_owned(), "PEM"), (pair.serialize_pem(), "PEM"), (cut, "malformed")] {
-            assert!(Key::from_pem(text.as_bytes()).unwrap_err().contains(words), "{text}");
+            assert!(PublicKey::from_pem(text.as_bytes()).unwrap_err().contains(words), "{text}");
         }
     }
 }

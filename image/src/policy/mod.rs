@@ -20,7 +20,7 @@ mod signature;
 
 pub use error::PolicyError;
 
-pub(crate) use attachments::Attachments;
+pub(crate) use attachments::AttachmentConfig;
 pub(crate) use signature::{Demands, Signature};
 
 use std::fs;
@@ -52,15 +52,15 @@ impl PolicyFiles {
     }
 
     /// What signatures an image has to have, if any. It is an error if it may not be pulled whatever it has.
-    pub(crate) fn demands(&self, reference: &Reference) -> Result<Option<Demands>, PolicyError> {
-        let Some((path, text)) = self.read()? else { return Ok(None) };
+    pub(crate) fn required_signatures(&self, reference: &Reference) -> Result<Option<Demands>, PolicyError> {
+        let Some((path, text)) = self.read_policy()? else { return Ok(None) };
         match serde_json::from_slice::<Policy>(&text) {
-            Ok(policy) => policy.demands(&path, named(reference)),
+            Ok(policy) => policy.required_signatures(&path, policy_reference(reference)),
             Err(source) => Err(PolicyError::Malformed { path, source }),
         }
     }
 
-    fn read(&self) -> Result<Option<(PathBuf, Vec<u8>)>, PolicyError> {
+    fn read_policy(&self) -> Result<Option<(PathBuf, Vec<u8>)>, PolicyError> {
         if let Some(path) = &self.policy {
             let text = fs::read(path).map_err(|source| PolicyError::Read { path: path.clone(), source })?;
             return Ok(Some((path.clone(), text)));
@@ -77,7 +77,7 @@ impl PolicyFiles {
 }
 
 /// What an image is judged by. One that is asked for by its digest has no tag: nothing proves that it ever had it.
-fn named(reference: &Reference) -> Reference {
+fn policy_reference(reference: &Reference) -> Reference {
     reference.digest().map_or_else(|| reference.clone(), |digest| reference.only_digest(*digest))
 }
 

@@ -13,7 +13,7 @@ use serde::de::{Error as _, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
 use super::identity::SignedIdentity;
-use super::key::Key;
+use super::key::PublicKey;
 use super::signature::{Demands, Signer};
 use super::{PolicyError, scopes};
 use crate::reference::Reference;
@@ -23,7 +23,7 @@ use crate::reference::Reference;
 #[serde(deny_unknown_fields)]
 pub(super) struct Policy {
     default: Requirements,
-    transports: Option<Unique<Unique<Requirements>>>,
+    transports: Option<UniqueKeyMap<UniqueKeyMap<Requirements>>>,
 }
 
 /// Requirements that must all be met. There is at least one, so that accepting everything has to be explicit.
@@ -37,13 +37,13 @@ enum Requirement {
     InsecureAcceptAnything {},
     Reject {},
     SignedBy(IgnoredAny),
-    SigstoreSigned(Box<Signed>),
+    SigstoreSigned(Box<SigstoreRequirement>),
 }
 
 /// The keys that must have signed, and the required identity.
 #[derive(Debug, Deserialize)]
 #[serde(try_from = "WireSigned")]
-struct Signed {
+struct SigstoreRequirement {
     key_files: Vec<PathBuf>,
     keys: Vec<Vec<u8>>,
     identity: Option<SignedIdentity>,
@@ -71,7 +71,7 @@ struct WireSigned {
 
 impl Policy {
     /// What signatures an image has to have, if any.
-    pub(super) fn demands(&self, path: &Path, image: Reference) -> Result<Option<Demands>, PolicyError> {
+    pub(super) fn required_signatures(&self, path: &Path, image: Reference) -> Result<Option<Demands>, PolicyError> {
         let (place, requirements) = self.requirements(&image);
         let mut signers = Vec::new();
         for requirement in requirements {
@@ -118,10 +118,10 @@ impl TryFrom<Vec<Requirement>> for Requirements {
     }
 }
 
-impl Signed {
-    fn keys(&self, policy: &Path) -> Result<Vec<Key>, PolicyError> {
+impl SigstoreRequirement {
+    fn keys(&self, policy: &Path) -> Result<Vec<PublicKey>, PolicyError> {
         let key = |path: &Path, pem: &[u8]| {
-            Key::from_pem(pem).map_err(|reason| PolicyError::Key { path: path.into(), reason: reason.to_owned() })
+            PublicKey::from_pem(pem).map_err(|reason| PolicyError::Key { path: path.into(), reason: reason.to_owned() })
         };
         let mut keys = self.keys.iter().map(|pem| key(policy, pem)).collect::<Result<Vec<_>, _>>()?;
         for path in &self.key_files {
@@ -132,10 +132,10 @@ impl Signed {
     }
 }
 
-impl TryFrom<WireSigned> for Signed {
+impl TryFrom<WireSigned> for SigstoreRequirement {
     type Error = String;
 
-    fn try_from(wire: WireSigned) -> Result<Signed, String> {
+    fn try_from(wire: WireSigned) -> Result<SigstoreRequirement, String> {
         let sources = [
             wire.key_path.is_some(),
             !wire.key_paths.is_empty(),
@@ -156,7 +156,7 @@ impl TryFrom<WireSigned> for Signed {
             ("rekorPublicKeyDatas", wire.rekor_public_key_datas),
         ];
         let decoded = wire.key_data.into_iter().chain(wire.key_datas).map(|text| STANDARD.decode(text));
-        Ok(Signed {
+        Ok(SigstoreRequirement {
             key_files: wire.key_path.into_iter().chain(wire.key_paths).collect(),
             keys: decoded.collect::<Result<_, _>>().map_err(|error| format!("a key is not in base64: {error}"))?,
             identity: wire.signed_identity,
@@ -167,10 +167,10 @@ impl TryFrom<WireSigned> for Signed {
 
 /// A map that rejects duplicate keys, since two rules for one scope are ambiguous.
 #[derive(Debug)]
-struct Unique<V>(BTreeMap<String, V>);
+struct UniqueKeyMap<V>(BTreeMap<String, V>);
 
-impl<'de, V: Deserialize<'de>> Deserialize<'de> for Unique<V> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Unique<V>, D::Error> {
+impl<'de, V: Deserialize<'de>> Deserialize<'de> for UniqueKeyMap<V> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<UniqueKeyMap<V>, D::Error> {
         deserializer.deserialize_map(UniqueVisitor(PhantomData))
     }
 }
@@ -178,13 +178,13 @@ impl<'de, V: Deserialize<'de>> Deserialize<'de> for Unique<V> {
 struct UniqueVisitor<V>(PhantomData<V>);
 
 impl<'de, V: Deserialize<'de>> Visitor<'de> for UniqueVisitor<V> {
-    type Value = Unique<V>;
+    type Value = UniqueKeyMap<V>;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("a map")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Unique<V>, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<UniqueKeyMap<V>, A::Error> {
         let mut map = BTreeMap::new();
         while let Some((key, value)) = entries.next_entry::<String, V>()? {
             if map.contains_key(&key) {
@@ -192,6 +192,6 @@ impl<'de, V: Deserialize<'de>> Visitor<'de> for UniqueVisitor<V> {
             }
             map.insert(key, value);
         }
-        Ok(Unique(map))
+        Ok(UniqueKeyMap(map))
     }
 }

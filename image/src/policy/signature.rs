@@ -12,11 +12,11 @@ use serde::Deserialize;
 use super::PolicyError;
 use super::bundle;
 use super::identity::SignedIdentity;
-use super::key::Key;
+use super::key::PublicKey;
 use crate::digest::Digest;
 use crate::reference::Reference;
 
-const KIND: &str = "cosign container image signature";
+const SIMPLE_SIGNING_TYPE: &str = "cosign container image signature";
 
 /// A signature as a registry has it: nothing of it is true before it is checked.
 #[derive(Debug)]
@@ -40,13 +40,13 @@ pub(crate) struct Demands {
 /// A required signer, identified by any of these keys.
 #[derive(Debug)]
 pub(super) struct Signer {
-    pub(super) keys: Vec<Key>,
+    pub(super) keys: Vec<PublicKey>,
     /// The required identity. By default, the image's own name if the signature has one.
     pub(super) identity: Option<SignedIdentity>,
 }
 
 /// What a signature is of.
-struct Signed {
+struct SignedClaims {
     digests: Vec<String>,
     name: Option<String>,
 }
@@ -111,10 +111,10 @@ impl Signer {
     fn check(&self, image: &Reference, digests: &[Digest], signature: &Signature) -> Result<(), String> {
         let bytes = STANDARD.decode(&signature.signature).unwrap_or_default();
         // Verify first: until then the payload is untrusted.
-        if !self.keys.iter().any(|key| key.has_signed(&signature.payload, &bytes)) {
+        if !self.keys.iter().any(|key| key.verifies(&signature.payload, &bytes)) {
             return Err("it is signed with another key".to_owned());
         }
-        let signed = Signed::read(&signature.payload, digests)?;
+        let signed = SignedClaims::parse(&signature.payload, digests)?;
         if !digests.iter().any(|digest| signed.digests.contains(&digest.to_string())) {
             return Err(format!("its signature is that of {}", signed.digests.join(", ")));
         }
@@ -130,21 +130,23 @@ impl Signer {
     }
 }
 
-impl Signed {
+impl SignedClaims {
     /// Parses a verified payload: a simple-signing text or a statement that names digests, or a manifest that has one
     /// of `digests`.
-    fn read(payload: &[u8], digests: &[Digest]) -> Result<Signed, String> {
-        if let Some(stated) = bundle::stated(payload) {
-            return Ok(Signed { digests: stated?, name: None });
+    fn parse(payload: &[u8], digests: &[Digest]) -> Result<SignedClaims, String> {
+        if let Some(stated) = bundle::statement_digests(payload) {
+            return Ok(SignedClaims { digests: stated?, name: None });
         }
-        if let Some(own) = digests.iter().find(|digest| digest.of_same_kind(payload) == **digest) {
-            return Ok(Signed { digests: vec![own.to_string()], name: None });
+        if let Some(own) = digests.iter().find(|digest| digest.digest_with_same_algorithm(payload) == **digest) {
+            return Ok(SignedClaims { digests: vec![own.to_string()], name: None });
         }
         let payload = serde_json::from_slice::<Payload>(payload);
         let Critical { kind, image, identity } =
             payload.map_err(|error| format!("its signature cannot be understood: {error}"))?.critical;
-        match kind == KIND {
-            true => Ok(Signed { digests: vec![image.docker_manifest_digest], name: Some(identity.docker_reference) }),
+        match kind == SIMPLE_SIGNING_TYPE {
+            true => {
+                Ok(SignedClaims { digests: vec![image.docker_manifest_digest], name: Some(identity.docker_reference) })
+            }
             false => Err(format!("its signature is a {kind:?}")),
         }
     }

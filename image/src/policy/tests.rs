@@ -20,7 +20,7 @@ fn demands(policy: &str, image: &str) -> Result<Option<Demands>, PolicyError> {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("policy.json"), policy).unwrap();
     let files = PolicyFiles { policy: None, directories: vec!["/nonexistent".into(), directory.path().into()] };
-    files.demands(&image.parse().unwrap())
+    files.required_signatures(&image.parse().unwrap())
 }
 
 fn demands_of(requirement: Value, image: &str) -> Result<Option<Demands>, PolicyError> {
@@ -121,7 +121,7 @@ fn what_is_not_understood_accepts_nothing_and_is_named_with_its_place() {
         assert!(cause.contains(words) && cause.contains(" at line "), "{text}: {cause}");
     }
     let missing = PolicyFiles { policy: Some("/nonexistent/policy.json".into()), directories: Vec::new() };
-    assert!(matches!(missing.demands(&"a".parse().unwrap()), Err(PolicyError::Read { .. })));
+    assert!(matches!(missing.required_signatures(&"a".parse().unwrap()), Err(PolicyError::Read { .. })));
 }
 
 #[test]
@@ -213,7 +213,7 @@ fn a_bundle_counts_where_no_name_is_demanded() {
         }})
     };
     let check = |requirement: Value, bundle: &Value| {
-        let signature = Signature::in_bundle(bundle.to_string().as_bytes(), &Arc::from(manifest.as_slice()));
+        let signature = Signature::from_bundle(bundle.to_string().as_bytes(), &Arc::from(manifest.as_slice()));
         let demands = demands_of(requirement, "a.io/app:1").unwrap().unwrap();
         demands.check(&[digest], &Vec::from_iter(signature)).map_err(|error| error.to_string())
     };
@@ -280,7 +280,7 @@ fn signatures_are_looked_for_where_registries_d_says_so() {
     };
     let [user, system] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let directories = ["/nonexistent".into(), user.path().to_owned(), system.path().to_owned()];
-    let are_beside = |place: &str| Attachments::load(&directories).unwrap().are_beside(place, ":1");
+    let are_beside = |place: &str| AttachmentConfig::load(&directories).unwrap().uses_sigstore_attachments(place, ":1");
     assert!(!are_beside("a.io/app"));
     write(system.path(), "default.yaml", "# Nothing.\ndefault-docker:\n  lookaside-staging: file:///var/lib\n");
     write(system.path(), "a.yaml", "docker:\n  a.io:\n    use-sigstore-attachments: true\n  b.io:\n");
@@ -291,7 +291,7 @@ fn signatures_are_looked_for_where_registries_d_says_so() {
     write(user.path(), "a.yaml", "default-docker:\n  use-sigstore-attachments: true\n");
     assert!(are_beside("b.io/app"));
     write(user.path(), "b.yaml", "docker: [");
-    let error = Attachments::load(&directories).unwrap_err().to_string();
+    let error = AttachmentConfig::load(&directories).unwrap_err().to_string();
     assert!(error.contains("registries.d/b.yaml is malformed"), "{error}");
 }
 

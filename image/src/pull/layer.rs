@@ -13,22 +13,22 @@ use tokio::time::sleep;
 
 use super::Sources;
 use super::error::PullError;
-use super::peers::Asked;
-use super::progress::{LayerEvent, Progress, telling};
+use super::peers::PeerSource;
+use super::progress::{LayerEvent, Progress, with_progress};
 use crate::digest::Digest;
 use crate::manifest::Descriptor;
 use crate::registry::{BlobEvent, RegistryError};
-use crate::stage::{Incoming, StageError, stage};
-use crate::store::{ImageStore, StoreError, Work};
+use crate::stage::{LayerStream, StageError, stage};
+use crate::store::{ImageStore, StoreError, WorkDir};
 
 /// How many pieces of the network's size wait for the disk.
-const PIECES_MAX: usize = 16;
+const QUEUED_CHUNKS_MAX: usize = 16;
 const LOCK_POLL: Duration = Duration::from_millis(50);
 
 /// A layer to get.
 pub(super) struct LayerTask<'a> {
     pub(super) store: &'a ImageStore,
-    pub(super) work: Arc<Work>,
+    pub(super) work: Arc<WorkDir>,
     pub(super) sources: &'a Sources,
     pub(super) progress: &'a dyn Progress,
     pub(super) blob: &'a Descriptor,
@@ -42,20 +42,20 @@ impl LayerTask<'_> {
         // Take the lock before the slot: a task that waits for another process's lock holds no slot, and one that holds
         // a slot waits for no lock, so two pulls cannot deadlock.
         let Some(lock) = self.lock().await? else {
-            self.tell(LayerEvent::AlreadyExists);
+            self.report(LayerEvent::AlreadyExists);
             return Ok(());
         };
         let _slot = match slots.try_acquire() {
             Ok(slot) => slot,
             Err(_) => {
-                self.tell(LayerEvent::Waiting);
+                self.report(LayerEvent::Waiting);
                 let closed = |_| PullError::Interrupted { digest: self.blob.digest };
                 slots.acquire().await.map_err(closed)?
             }
         };
         if self.store.has_blob(&self.blob.digest, self.blob.size) {
             if self.unpack_from_disk().await? {
-                self.tell(LayerEvent::PullComplete);
+                self.report(LayerEvent::PullComplete);
                 return Ok(());
             }
             tracing::warn!(blob = %self.blob.digest, "blob is damaged, fetching it again");
@@ -63,11 +63,11 @@ impl LayerTask<'_> {
         }
         self.fetch_and_unpack().await?;
         drop(lock);
-        self.tell(LayerEvent::PullComplete);
+        self.report(LayerEvent::PullComplete);
         Ok(())
     }
 
-    fn tell(&self, event: LayerEvent) {
+    fn report(&self, event: LayerEvent) {
         self.progress.layer(&self.blob.digest, event);
     }
 
@@ -83,7 +83,7 @@ impl LayerTask<'_> {
                 return Ok(lock);
             }
             if !std::mem::replace(&mut told, true) {
-                self.tell(LayerEvent::Waiting);
+                self.report(LayerEvent::Waiting);
             }
             sleep(LOCK_POLL).await;
         }
@@ -101,52 +101,52 @@ impl LayerTask<'_> {
 
     async fn fetch_and_unpack(&self) -> Result<(), PullError> {
         for neighbour in self.sources.neighbours.all() {
-            if neighbour.is_given_up() {
+            if neighbour.has_failed() {
                 continue;
             }
-            match self.take_from(neighbour).await {
-                Err(PullError::Registry(error)) => neighbour.give_up(&error),
+            match self.fetch_from_peer(neighbour).await {
+                Err(PullError::Registry(error)) => neighbour.mark_failed(&error),
                 outcome => return outcome,
             }
         }
-        self.take_from_registry().await
+        self.fetch_from_registry().await
     }
 
-    async fn take_from(&self, neighbour: &Asked) -> Result<(), PullError> {
-        let (sender, receiver) = mpsc::channel(PIECES_MAX);
+    async fn fetch_from_peer(&self, neighbour: &PeerSource) -> Result<(), PullError> {
+        let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let total = self.blob.size;
-        self.tell(LayerEvent::Downloading { current: 0, total });
+        self.report(LayerEvent::Downloading { current: 0, total });
         let download = async {
-            let shown = |current| self.tell(LayerEvent::Downloading { current, total });
+            let shown = |current| self.report(LayerEvent::Downloading { current, total });
             let host = neighbour.stream(self.blob, sender, shown).await.map_err(PullError::Registry)?;
-            self.tell(LayerEvent::DownloadComplete);
+            self.report(LayerEvent::DownloadComplete);
             Ok(host)
         };
-        self.unpack(Received { receiver, piece: Bytes::new() }, Some(self.copy()), download).await
+        self.unpack(DownloadReader { receiver, piece: Bytes::new() }, Some(self.staging_blob_path()), download).await
     }
 
     /// Where the blob is stored until its digest is verified.
-    fn copy(&self) -> PathBuf {
+    fn staging_blob_path(&self) -> PathBuf {
         self.work.path().join(format!("blob-{}", self.number))
     }
 
-    async fn take_from_registry(&self) -> Result<(), PullError> {
+    async fn fetch_from_registry(&self) -> Result<(), PullError> {
         self.sources.registry_was_needed.store(true, Ordering::Relaxed);
-        let (sender, receiver) = mpsc::channel(PIECES_MAX);
+        let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let total = self.blob.size;
-        self.tell(LayerEvent::Downloading { current: 0, total });
+        self.report(LayerEvent::Downloading { current: 0, total });
         let download = async {
             let shown = |event| match event {
-                BlobEvent::Received(current) => self.tell(LayerEvent::Downloading { current, total }),
-                BlobEvent::Retrying(wait) => self.tell(LayerEvent::Retrying { seconds: wait.as_secs() }),
+                BlobEvent::Received(current) => self.report(LayerEvent::Downloading { current, total }),
+                BlobEvent::Retrying(wait) => self.report(LayerEvent::Retrying { seconds: wait.as_secs() }),
             };
             let sent = self.sources.repository.stream_blob(self.blob, sender, shown).await;
             let host = sent.map_err(PullError::Registry)?;
-            self.tell(LayerEvent::Verifying);
-            self.tell(LayerEvent::DownloadComplete);
+            self.report(LayerEvent::Verifying);
+            self.report(LayerEvent::DownloadComplete);
             Ok(host)
         };
-        self.unpack(Received { receiver, piece: Bytes::new() }, Some(self.copy()), download).await
+        self.unpack(DownloadReader { receiver, piece: Bytes::new() }, Some(self.staging_blob_path()), download).await
     }
 
     /// Feeds the threads from `download` until both are done, and gives the results their final names.
@@ -157,7 +157,7 @@ impl LayerTask<'_> {
         download: impl Future<Output = Result<String, PullError>>,
     ) -> Result<(), PullError> {
         let consumed = Arc::new(AtomicU64::new(0));
-        let mut incoming = Incoming::new(source, copy.as_deref(), Some(&self.blob.digest), Arc::clone(&consumed))?;
+        let mut incoming = LayerStream::new(source, copy.as_deref(), Some(&self.blob.digest), Arc::clone(&consumed))?;
         let directory = self.work.path().join(format!("layer-{}", self.number));
         let (expected, store) = (self.diff_id, self.store.clone());
         // The thread keeps the work directory alive: dropping the future must not remove it underneath.
@@ -172,15 +172,15 @@ impl LayerTask<'_> {
             result
         });
         let total = self.blob.size;
-        let watch = telling(threads, &consumed, |current| self.tell(LayerEvent::Extracting { current, total }));
+        let watch = with_progress(threads, &consumed, |current| self.report(LayerEvent::Extracting { current, total }));
         let (downloaded, written) = futures::future::join(download, watch).await;
         let host = downloaded?;
         let written = written.map_err(|_| PullError::Interrupted { digest: self.blob.digest })?;
-        written.map_err(|error| self.explain(error, host))
+        written.map_err(|error| self.to_pull_error(error, host))
     }
 
     /// Adds the layer's digest and source, which the unpacking threads do not know, to their error.
-    fn explain(&self, error: StageError, host: String) -> PullError {
+    fn to_pull_error(&self, error: StageError, host: String) -> PullError {
         let digest = self.blob.digest;
         match error {
             StageError::Read(source) => {
@@ -198,12 +198,12 @@ impl LayerTask<'_> {
 }
 
 /// What the network sends, read where it may block. It ends early if the download does, which then says why.
-struct Received {
+struct DownloadReader {
     receiver: mpsc::Receiver<Bytes>,
     piece: Bytes,
 }
 
-impl Read for Received {
+impl Read for DownloadReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.piece.is_empty() {
             self.piece = self.receiver.blocking_recv().unwrap_or_default();

@@ -23,7 +23,7 @@ mod verify;
 pub use self::peers::Neighbour;
 pub use error::PullError;
 pub use options::PullOptions;
-pub(crate) use progress::telling;
+pub(crate) use progress::with_progress;
 pub use progress::{LayerEvent, NoProgress, Progress};
 
 use std::collections::BTreeSet;
@@ -34,8 +34,8 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
 
-use self::peers::Neighbours;
-use crate::blocking::aside;
+use self::peers::PeerSources;
+use crate::blocking::run_blocking;
 use crate::config::{CONFIG_BYTES_MAX, ConfigDocument};
 use crate::digest::{Digest, ImageId};
 use crate::export::media_type_of;
@@ -45,7 +45,7 @@ use crate::manifest::{
 use crate::platform::Platform;
 use crate::reference::Reference;
 use crate::registry::{Repository, Target};
-use crate::store::{Holds, ImageRecord, ImageStore, StoreError, Work};
+use crate::store::{GcRoots, ImageRecord, ImageStore, StoreError, WorkDir};
 use layer::LayerTask;
 
 /// What a pull did.
@@ -75,25 +75,25 @@ pub struct Resolved {
 /// Where an image comes from.
 struct Sources {
     /// Asked first, for whatever is named by its digest.
-    neighbours: Neighbours,
+    neighbours: PeerSources,
     repository: Repository,
     /// Whether a layer had to come from there.
     registry_was_needed: AtomicBool,
 }
 
 impl Sources {
-    fn new(neighbours: Neighbours, repository: Repository) -> Self {
+    fn new(neighbours: PeerSources, repository: Repository) -> Self {
         Self { neighbours, repository, registry_was_needed: AtomicBool::new(false) }
     }
 
     /// Whether all layers can be fetched again from peers.
-    fn are_near(&self) -> bool {
+    fn served_by_peers(&self) -> bool {
         !self.neighbours.all().is_empty() && !self.registry_was_needed.load(Ordering::Relaxed)
     }
 }
 
 /// Everything of an image but its layers.
-struct Outline {
+struct ImageMetadata {
     /// The manifest or index that was asked for, down to the image's manifest, with their bytes.
     manifests: Vec<(Digest, Vec<u8>)>,
     image: ImageManifest,
@@ -107,7 +107,7 @@ struct Outline {
 ///
 /// Dropping the future stops the pull; what it left is removed by itself or by the next pull.
 ///
-/// Data from peers is not synced to disk: a caller that passes peers calls [`ImageStore::settle`] later, when there is
+/// Data from peers is not synced to disk: a caller that passes peers calls [`ImageStore::make_durable`] later, when there is
 /// time. A power cut before that costs another pull.
 ///
 /// # Errors
@@ -118,39 +118,42 @@ pub async fn pull(
     options: &PullOptions,
     progress: &dyn Progress,
 ) -> Result<Pulled, PullError> {
-    let demands = options.policy.demands(reference).map_err(PullError::Policy)?;
+    let demands = options.policy.required_signatures(reference).map_err(PullError::Policy)?;
     let repository = options.repository(reference).await?;
-    let sources = Sources::new(Neighbours::of(options), repository);
+    let sources = Sources::new(PeerSources::from_options(options), repository);
     let on_disk = store.clone();
-    aside(move || on_disk.sweep_dead_work()).await?;
-    let mut outline = outline(store, &sources, reference, options).await?;
+    run_blocking(move || on_disk.remove_stale_work_dirs()).await?;
+    let mut outline = fetch_metadata(store, &sources, reference, options).await?;
     sources.repository.take_notes().iter().for_each(|note| progress.message(note));
     if let Some(demands) = &demands {
-        verify::check(demands, &outline.manifests, reference, options).await?;
+        verify::verify_signatures(demands, &outline.manifests, reference, options).await?;
     }
     let digest = outline.manifests.first().map_or(outline.image.config.digest, |(digest, _)| *digest);
     let id = ImageId(outline.image.config.digest);
-    let (names, on_disk) = (names(reference, digest), store.clone());
-    if outline.is_kept_in(store) && is_complete(store, &names, &id, &outline)? {
+    let (names, on_disk) = (names_to_assign(reference, digest), store.clone());
+    if outline.is_stored_in(store) && is_complete(store, &names, &id, &outline)? {
         // Nothing is written, so nothing has to be held.
         outline.layers().for_each(|(_, blob, _)| progress.layer(&blob.digest, LayerEvent::AlreadyExists));
-        if !sources.are_near() {
-            aside(move || on_disk.settle_image(&id)).await?;
+        if !sources.served_by_peers() {
+            run_blocking(move || on_disk.make_image_durable(&id)).await?;
         }
         return Ok(Pulled { id, digest, up_to_date: true });
     }
-    let (held, record) = (outline.holds(), outline.record());
-    let work = aside(move || on_disk.start_work().and_then(|work| on_disk.hold(&work, &held).map(|()| work))).await?;
+    let (held, record) = (outline.holds(), outline.to_image_record());
+    let work = run_blocking(move || {
+        on_disk.create_work_dir().and_then(|work| on_disk.protect_from_gc(&work, &held).map(|()| work))
+    })
+    .await?;
     let work = Arc::new(work);
     let was_complete = is_complete(store, &names, &id, &outline)?;
-    keep_documents(store, &work, &mut outline).await?;
+    store_metadata(store, &work, &mut outline).await?;
     layers(store, &work, &sources, &outline, options, progress).await?;
-    let (store, are_near) = (store.clone(), sources.are_near());
-    aside(move || {
+    let (store, are_near) = (store.clone(), sources.served_by_peers());
+    run_blocking(move || {
         let committed = match (was_complete, are_near) {
             (true, true) => Ok(()),
-            (true, false) => store.settle_image(&id),
-            (false, true) => store.commit_fresh(&id, record, &names),
+            (true, false) => store.make_image_durable(&id),
+            (false, true) => store.commit_unsynced(&id, record, &names),
             (false, false) => store.commit_image(&id, record, &names),
         };
         // Until the commit, it keeps the unreferenced blobs and layers from being removed.
@@ -162,10 +165,14 @@ pub async fn pull(
 }
 
 /// Puts manifests and configuration into the store, and out of memory.
-async fn keep_documents(store: &ImageStore, work: &Arc<Work>, outline: &mut Outline) -> Result<(), StoreError> {
+async fn store_metadata(
+    store: &ImageStore,
+    work: &Arc<WorkDir>,
+    outline: &mut ImageMetadata,
+) -> Result<(), StoreError> {
     let (manifests, config) = (std::mem::take(&mut outline.manifests), std::mem::take(&mut outline.config));
     let (store, work, id) = (store.clone(), Arc::clone(work), outline.image.config.digest);
-    aside(move || {
+    run_blocking(move || {
         for (digest, bytes) in &manifests {
             store.put_blob_if_missing(&work, digest, bytes, false)?;
         }
@@ -188,12 +195,12 @@ pub async fn remote_tags(repository: &Reference, options: &PullOptions) -> Resul
 /// # Errors
 /// As [`pull`].
 pub async fn resolve_digest(reference: &Reference, options: &PullOptions) -> Result<Resolved, PullError> {
-    let sources = Sources::new(Neighbours::default(), options.repository(reference).await?);
-    let (digest, bytes) = sources.repository.manifest(target(reference)).await.map_err(PullError::Registry)?;
+    let sources = Sources::new(PeerSources::default(), options.repository(reference).await?);
+    let (digest, bytes) = sources.repository.manifest(manifest_target(reference)).await.map_err(PullError::Registry)?;
     let (media_type, platforms) = match Manifest::parse(&digest, &bytes).map_err(PullError::Manifest)? {
         Manifest::Index(entries) => (media_type_of(&bytes, None), platforms_of(entries)),
         Manifest::Image(image) => {
-            let (_, document) = config(None, &sources, &image.config).await?;
+            let (_, document) = fetch_config(None, &sources, &image.config).await?;
             let stated = !document.os.is_empty() && !document.architecture.is_empty();
             let ConfigDocument { os, architecture, variant, .. } = document;
             let platforms = if stated { vec![Platform { os, architecture, variant }] } else { Vec::new() };
@@ -203,7 +210,7 @@ pub async fn resolve_digest(reference: &Reference, options: &PullOptions) -> Res
     Ok(Resolved { digest, media_type, size: bytes.len() as u64, platforms })
 }
 
-fn target(reference: &Reference) -> Target<'_> {
+fn manifest_target(reference: &Reference) -> Target<'_> {
     match (reference.digest(), reference.tag()) {
         (Some(digest), _) => Target::Digest(digest),
         (None, tag) => Target::Tag(tag.unwrap_or("latest")),
@@ -211,7 +218,7 @@ fn target(reference: &Reference) -> Target<'_> {
 }
 
 /// The names that the image gets: the tag, unless the reference was pinned, and the digest.
-fn names(reference: &Reference, digest: Digest) -> Vec<Reference> {
+fn names_to_assign(reference: &Reference, digest: Digest) -> Vec<Reference> {
     let mut names = vec![reference.only_digest(digest)];
     if reference.digest().is_none() {
         names.push(reference.clone());
@@ -220,7 +227,7 @@ fn names(reference: &Reference, digest: Digest) -> Vec<Reference> {
 }
 
 /// A small blob that is here; a damaged one counts as absent and is replaced by what is fetched.
-fn local(store: &ImageStore, digest: &Digest, bytes_max: u64) -> Result<Option<Vec<u8>>, PullError> {
+fn read_local_blob(store: &ImageStore, digest: &Digest, bytes_max: u64) -> Result<Option<Vec<u8>>, PullError> {
     match store.read_blob(digest, bytes_max) {
         Ok(bytes) => Ok(bytes),
         Err(error @ StoreError::DamagedBlob { .. }) => {
@@ -232,35 +239,39 @@ fn local(store: &ImageStore, digest: &Digest, bytes_max: u64) -> Result<Option<V
     }
 }
 
-async fn manifest(store: &ImageStore, sources: &Sources, target: Target<'_>) -> Result<(Digest, Vec<u8>), PullError> {
+async fn fetch_manifest(
+    store: &ImageStore,
+    sources: &Sources,
+    target: Target<'_>,
+) -> Result<(Digest, Vec<u8>), PullError> {
     if let Target::Digest(digest) = target {
-        if let Some(bytes) = local(store, digest, MANIFEST_BYTES_MAX)? {
+        if let Some(bytes) = read_local_blob(store, digest, MANIFEST_BYTES_MAX)? {
             return Ok((*digest, bytes));
         }
-        if let Some(bytes) = sources.neighbours.document(digest, MANIFEST_BYTES_MAX).await {
+        if let Some(bytes) = sources.neighbours.fetch_document(digest, MANIFEST_BYTES_MAX).await {
             return Ok((*digest, bytes));
         }
     }
     sources.repository.manifest(target).await.map_err(PullError::Registry)
 }
 
-async fn config(
+async fn fetch_config(
     store: Option<&ImageStore>,
     sources: &Sources,
     blob: &Descriptor,
 ) -> Result<(Vec<u8>, ConfigDocument), PullError> {
     let here = match store {
-        Some(store) => local(store, &blob.digest, CONFIG_BYTES_MAX)?,
+        Some(store) => read_local_blob(store, &blob.digest, CONFIG_BYTES_MAX)?,
         None => None,
     };
     let near = match here {
         Some(bytes) => Some(bytes),
-        None => sources.neighbours.document(&blob.digest, CONFIG_BYTES_MAX).await,
+        None => sources.neighbours.fetch_document(&blob.digest, CONFIG_BYTES_MAX).await,
     };
     let bytes = match near {
         Some(bytes) => bytes,
         None => {
-            let fetched = sources.repository.small_blob(blob, "configuration", CONFIG_BYTES_MAX).await;
+            let fetched = sources.repository.fetch_small_blob(blob, "configuration", CONFIG_BYTES_MAX).await;
             fetched.map_err(PullError::Registry)?
         }
     };
@@ -269,52 +280,52 @@ async fn config(
 }
 
 /// Walks from the reference to the configuration.
-async fn outline(
+async fn fetch_metadata(
     store: &ImageStore,
     sources: &Sources,
     reference: &Reference,
     options: &PullOptions,
-) -> Result<Outline, PullError> {
+) -> Result<ImageMetadata, PullError> {
     let mut next = None;
     // What was pulled before is asked for by HEAD: most of the time it has not changed.
-    if reference.digest().is_none() && store.id_of(reference)?.is_some() {
-        next = sources.repository.head(target(reference)).await.map_err(PullError::Registry)?;
+    if reference.digest().is_none() && store.lookup_image_id(reference)?.is_some() {
+        next = sources.repository.head(manifest_target(reference)).await.map_err(PullError::Registry)?;
     }
     let mut manifests: Vec<(Digest, Vec<u8>)> = Vec::new();
     let mut listed_for = None;
     for _ in 0..INDEX_DEPTH_MAX {
-        let wanted = next.as_ref().map_or_else(|| target(reference), Target::Digest);
-        let (digest, bytes) = manifest(store, sources, wanted).await?;
+        let wanted = next.as_ref().map_or_else(|| manifest_target(reference), Target::Digest);
+        let (digest, bytes) = fetch_manifest(store, sources, wanted).await?;
         let parsed = Manifest::parse(&digest, &bytes).map_err(PullError::Manifest)?;
         manifests.push((digest, bytes));
         match parsed {
             Manifest::Index(entries) => {
-                let entry = choose(reference, &digest, &entries, &options.platform)?;
+                let entry = choose_platform_entry(reference, &digest, &entries, &options.platform)?;
                 next = Some(entry.digest);
                 listed_for = entry.platform.clone().or(listed_for);
             }
             Manifest::Image(image) => {
-                if let Some(kind) = image.other_content() {
-                    return Err(no_image(&digest, format!("it holds {kind}")));
+                if let Some(kind) = image.non_image_media_type() {
+                    return Err(not_an_image_error(&digest, format!("it holds {kind}")));
                 }
-                let (config, document) = config(Some(store), sources, &image.config).await?;
+                let (config, document) = fetch_config(Some(store), sources, &image.config).await?;
                 let (layers, diff_ids) = (image.layers.len(), document.diff_ids.len());
                 if layers != diff_ids {
                     return Err(PullError::LayerCount { reference: reference.familiar(), layers, diff_ids });
                 }
                 let listed_for = listed_for.filter(|listed| !listed.runs(&document.platform()));
-                return Ok(Outline { manifests, image, config, document, listed_for });
+                return Ok(ImageMetadata { manifests, image, config, document, listed_for });
             }
         }
     }
     Err(PullError::NestedTooDeep { reference: reference.familiar() })
 }
 
-fn no_image(digest: &Digest, reason: String) -> PullError {
+fn not_an_image_error(digest: &Digest, reason: String) -> PullError {
     PullError::Manifest(ManifestError::Unsupported { digest: *digest, reason })
 }
 
-fn choose<'a>(
+fn choose_platform_entry<'a>(
     reference: &Reference,
     index: &Digest,
     entries: &'a [Descriptor],
@@ -326,7 +337,7 @@ fn choose<'a>(
     }
     // So it is with lists of signatures.
     if entries.iter().all(|entry| entry.platform.is_none()) {
-        return Err(no_image(index, "none of its entries has a platform".to_owned()));
+        return Err(not_an_image_error(index, "none of its entries has a platform".to_owned()));
     }
     const SHOWN_MAX: usize = 12;
     let offered: BTreeSet<String> =
@@ -336,9 +347,14 @@ fn choose<'a>(
     Err(PullError::NoPlatform { reference: reference.familiar(), platform: platform.to_string(), offered })
 }
 
-fn is_complete(store: &ImageStore, names: &[Reference], id: &ImageId, outline: &Outline) -> Result<bool, PullError> {
+fn is_complete(
+    store: &ImageStore,
+    names: &[Reference],
+    id: &ImageId,
+    outline: &ImageMetadata,
+) -> Result<bool, PullError> {
     for name in names {
-        if store.id_of(name)? != Some(*id) {
+        if store.lookup_image_id(name)? != Some(*id) {
             return Ok(false);
         }
     }
@@ -355,9 +371,9 @@ fn is_complete(store: &ImageStore, names: &[Reference], id: &ImageId, outline: &
 /// Fetches and unpacks what is missing, several layers at once.
 async fn layers(
     store: &ImageStore,
-    work: &Arc<Work>,
+    work: &Arc<WorkDir>,
     sources: &Sources,
-    outline: &Outline,
+    outline: &ImageMetadata,
     options: &PullOptions,
     progress: &dyn Progress,
 ) -> Result<(), PullError> {
@@ -376,7 +392,7 @@ async fn layers(
     while let Some(result) = tasks.next().await {
         if result.is_err() {
             drop(tasks);
-            settle(work).await;
+            wait_for_unpack_threads(work).await;
             return result;
         }
     }
@@ -385,7 +401,7 @@ async fn layers(
 
 /// Waits for the threads of layers that were given up: each has the work directory until it ends, and
 /// ends because its source did. A process that exits now would leave the directory to the next pull.
-async fn settle(work: &Arc<Work>) {
+async fn wait_for_unpack_threads(work: &Arc<WorkDir>) {
     const POLL: Duration = Duration::from_millis(5);
     const POLLS_MAX: usize = 1000;
     for _ in 0..POLLS_MAX {
@@ -396,7 +412,7 @@ async fn settle(work: &Arc<Work>) {
     }
 }
 
-impl Outline {
+impl ImageMetadata {
     /// Each layer once: its position, its blob and its diff id.
     fn layers(&self) -> impl Iterator<Item = (usize, &Descriptor, &Digest)> {
         let mut seen = BTreeSet::new();
@@ -405,7 +421,7 @@ impl Outline {
     }
 
     /// Whether the store has its manifests and its configuration.
-    fn is_kept_in(&self, store: &ImageStore) -> bool {
+    fn is_stored_in(&self, store: &ImageStore) -> bool {
         let manifests = self.manifests.iter().map(|(digest, bytes)| (digest, bytes));
         let mut documents = manifests.chain([(&self.image.config.digest, &self.config)]);
         documents.all(|(digest, bytes)| store.has_blob(digest, bytes.len() as u64))
@@ -417,12 +433,12 @@ impl Outline {
         manifests.chain(layers).chain([self.image.config.digest]).collect()
     }
 
-    fn holds(&self) -> Holds {
+    fn holds(&self) -> GcRoots {
         let images = [ImageId(self.image.config.digest)].into();
-        Holds { images, blobs: self.blobs(), layers: self.document.diff_ids.iter().copied().collect() }
+        GcRoots { images, blobs: self.blobs(), layers: self.document.diff_ids.iter().copied().collect() }
     }
 
-    fn record(&self) -> ImageRecord {
+    fn to_image_record(&self) -> ImageRecord {
         let manifest = self.manifests.last().map(|(digest, _)| *digest);
         let listed_for = self.listed_for.iter().cloned().collect();
         let layers = self.document.diff_ids.clone();

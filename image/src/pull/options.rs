@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{Neighbour, PullError};
 use crate::auth::{AuthError, CredentialFiles, StoredCredentials};
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::environment::Environment;
 use crate::platform::Platform;
 use crate::policy::PolicyFiles;
@@ -94,7 +94,7 @@ impl PullOptions {
             let credentials = match given.filter(|_| !endpoint.is_mirror) {
                 Some(given) => Some(given.clone()),
                 None => {
-                    let stored = self.stored(endpoint).await?;
+                    let stored = self.stored_for_endpoint(endpoint).await?;
                     hint = stored.trouble.filter(|_| !endpoint.is_mirror);
                     stored.credentials
                 }
@@ -115,7 +115,7 @@ impl PullOptions {
     pub async fn stored_credentials(&self, reference: &Reference) -> Result<Option<Credentials>, PullError> {
         let endpoints = self.registries.endpoints(reference).map_err(PullError::Registries)?;
         let Some(endpoint) = endpoints.iter().find(|endpoint| !endpoint.is_mirror) else { return Ok(None) };
-        match self.stored(endpoint).await? {
+        match self.stored_for_endpoint(endpoint).await? {
             StoredCredentials { credentials: None, trouble: Some(reason) } => {
                 let registry = endpoint.registry.clone();
                 Err(PullError::Credentials(AuthError::Withheld { registry, reason }))
@@ -125,11 +125,11 @@ impl PullOptions {
     }
 
     /// The stored credentials of an endpoint. Those of a name that was rewritten to it are not used.
-    async fn stored(&self, endpoint: &Endpoint) -> Result<StoredCredentials, PullError> {
+    async fn stored_for_endpoint(&self, endpoint: &Endpoint) -> Result<StoredCredentials, PullError> {
         let (files, registry, repository) =
             (self.credential_files.clone(), endpoint.registry.clone(), endpoint.repository.clone());
         // A program that keeps them may have to ask its user something.
-        aside(move || files.find(&registry, &repository)).await.map_err(PullError::Credentials)
+        run_blocking(move || files.find(&registry, &repository)).await.map_err(PullError::Credentials)
     }
 }
 

@@ -20,11 +20,11 @@ use crate::manifest::Descriptor;
 use crate::registry::RegistryError;
 
 /// The host name in errors about a peer. They appear only in the log.
-const HOST: &str = "a neighbour";
+const PEER_LABEL: &str = "a neighbour";
 /// Time allowed for a blob in addition to its transfer time: the peer may still be downloading it.
-const WAIT: Duration = Duration::from_secs(60);
+const BASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Minimum transfer rate. A slower peer is of no use.
-const SLOWEST: u64 = 1 << 20;
+const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
 
 /// A peer that may have an image.
 pub trait Neighbour: Debug + Send + Sync {
@@ -35,68 +35,68 @@ pub trait Neighbour: Debug + Send + Sync {
 
 /// The peers of one pull.
 #[derive(Debug, Default)]
-pub(super) struct Neighbours(Vec<Asked>);
+pub(super) struct PeerSources(Vec<PeerSource>);
 
 /// One of them.
 #[derive(Debug)]
-pub(super) struct Asked {
+pub(super) struct PeerSource {
     neighbour: Arc<dyn Neighbour>,
     given_up: AtomicBool,
 }
 
-impl Neighbours {
-    pub(super) fn of(options: &PullOptions) -> Neighbours {
-        let asked = |neighbour: &Arc<dyn Neighbour>| Asked {
+impl PeerSources {
+    pub(super) fn from_options(options: &PullOptions) -> PeerSources {
+        let asked = |neighbour: &Arc<dyn Neighbour>| PeerSource {
             neighbour: Arc::clone(neighbour),
             given_up: AtomicBool::new(false),
         };
-        Neighbours(options.neighbours.iter().map(asked).collect())
+        PeerSources(options.neighbours.iter().map(asked).collect())
     }
 
     /// All of them, the best first.
-    pub(super) fn all(&self) -> &[Asked] {
+    pub(super) fn all(&self) -> &[PeerSource] {
         &self.0
     }
 
     /// A manifest or a configuration, verified; `None` where the registry has to be asked.
-    pub(super) async fn document(&self, digest: &Digest, bytes_max: u64) -> Option<Vec<u8>> {
+    pub(super) async fn fetch_document(&self, digest: &Digest, bytes_max: u64) -> Option<Vec<u8>> {
         for asked in &self.0 {
-            if asked.is_given_up() {
+            if asked.has_failed() {
                 continue;
             }
-            match in_time(bytes_max, asked.read(digest, bytes_max)).await {
+            match with_transfer_timeout(bytes_max, asked.read_verified(digest, bytes_max)).await {
                 Ok(bytes) => return Some(bytes),
-                Err(error) => asked.give_up(&error),
+                Err(error) => asked.mark_failed(&error),
             }
         }
         None
     }
 }
 
-impl Asked {
+impl PeerSource {
     /// Whether the peer has already failed during this pull.
-    pub(super) fn is_given_up(&self) -> bool {
+    pub(super) fn has_failed(&self) -> bool {
         self.given_up.load(Ordering::Relaxed)
     }
 
     /// Excludes the peer from the rest of this pull.
-    pub(super) fn give_up(&self, error: &RegistryError) {
+    pub(super) fn mark_failed(&self, error: &RegistryError) {
         tracing::debug!(neighbour = ?self.neighbour, %error, "the peer failed and is not used again in this pull");
         self.given_up.store(true, Ordering::Relaxed);
     }
 
-    async fn read(&self, digest: &Digest, bytes_max: u64) -> Result<Vec<u8>, RegistryError> {
+    async fn read_verified(&self, digest: &Digest, bytes_max: u64) -> Result<Vec<u8>, RegistryError> {
         let what = "document";
         let (mut pieces, mut bytes) = (self.neighbour.blob(digest), Vec::new());
         while let Some(piece) = pieces.next().await {
-            bytes.extend_from_slice(&piece.map_err(broken)?);
+            bytes.extend_from_slice(&piece.map_err(transfer_error)?);
             if bytes.len() as u64 > bytes_max {
-                return Err(RegistryError::TooLarge { host: HOST.into(), what, bytes_max });
+                return Err(RegistryError::TooLarge { host: PEER_LABEL.into(), what, bytes_max });
             }
         }
-        match digest.of_same_kind(&bytes) {
+        match digest.digest_with_same_algorithm(&bytes) {
             actual if actual == *digest => Ok(bytes),
-            actual => Err(RegistryError::WrongDigest { host: HOST.into(), what, expected: *digest, actual }),
+            actual => Err(RegistryError::WrongDigest { host: PEER_LABEL.into(), what, expected: *digest, actual }),
         }
     }
 
@@ -109,7 +109,7 @@ impl Asked {
         sender: mpsc::Sender<Bytes>,
         progress: impl Fn(u64),
     ) -> Result<String, RegistryError> {
-        in_time(blob.size, self.receive(blob, sender, progress)).await
+        with_transfer_timeout(blob.size, self.receive(blob, sender, progress)).await
     }
 
     async fn receive(
@@ -120,7 +120,7 @@ impl Asked {
     ) -> Result<String, RegistryError> {
         let (mut pieces, mut received) = (self.neighbour.blob(&blob.digest), 0);
         while let Some(piece) = pieces.next().await {
-            let piece = piece.map_err(broken)?;
+            let piece = piece.map_err(transfer_error)?;
             received += piece.len() as u64;
             if received > blob.size {
                 break;
@@ -128,21 +128,24 @@ impl Asked {
             progress(received);
             // The reader would take an empty chunk for the end.
             if !piece.is_empty() && sender.send(piece).await.is_err() || received == blob.size {
-                return Ok(HOST.to_owned());
+                return Ok(PEER_LABEL.to_owned());
             }
         }
-        Err(RegistryError::WrongSize { host: HOST.into(), digest: blob.digest, expected: blob.size, received })
+        Err(RegistryError::WrongSize { host: PEER_LABEL.into(), digest: blob.digest, expected: blob.size, received })
     }
 }
 
 /// Applies an overall timeout that keepalives do not extend: the peer may be waiting for this very pull.
-async fn in_time<T>(bytes: u64, work: impl Future<Output = Result<T, RegistryError>>) -> Result<T, RegistryError> {
-    let limit = WAIT + Duration::from_secs(bytes / SLOWEST);
-    timeout(limit, work).await.unwrap_or_else(|_| Err(broken(io::ErrorKind::TimedOut.into())))
+async fn with_transfer_timeout<T>(
+    bytes: u64,
+    work: impl Future<Output = Result<T, RegistryError>>,
+) -> Result<T, RegistryError> {
+    let limit = BASE_TIMEOUT + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
+    timeout(limit, work).await.unwrap_or_else(|_| Err(transfer_error(io::ErrorKind::TimedOut.into())))
 }
 
-fn broken(error: io::Error) -> RegistryError {
-    RegistryError::Broken { host: HOST.into(), reason: error.to_string() }
+fn transfer_error(error: io::Error) -> RegistryError {
+    RegistryError::Broken { host: PEER_LABEL.into(), reason: error.to_string() }
 }
 
 #[cfg(test)]
@@ -167,12 +170,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn who_only_promises_is_given_up() {
         let options = PullOptions { neighbours: vec![Arc::new(Promising)], ..PullOptions::default() };
-        let (neighbours, digest) = (Neighbours::of(&options), Digest::of(b"blob"));
+        let (neighbours, digest) = (PeerSources::from_options(&options), Digest::of(b"blob"));
         let (sender, _receiver) = mpsc::channel(1);
-        let blob = Descriptor::plain("", digest, 4);
+        let blob = Descriptor::for_local_blob("", digest, 4);
         let asked = neighbours.all().first().unwrap();
         assert!(matches!(asked.stream(&blob, sender, |_| ()).await, Err(RegistryError::Broken { .. })));
-        assert_eq!(neighbours.document(&digest, 4).await, None);
-        assert!(asked.is_given_up());
+        assert_eq!(neighbours.fetch_document(&digest, 4).await, None);
+        assert!(asked.has_failed());
     }
 }

@@ -94,7 +94,7 @@ impl LayerEvent {
 }
 
 /// Awaits `work`, and meanwhile calls `tell` periodically when the counter `come` has changed.
-pub(crate) async fn telling<T>(work: impl Future<Output = T>, come: &AtomicU64, tell: impl Fn(u64)) -> T {
+pub(crate) async fn with_progress<T>(work: impl Future<Output = T>, come: &AtomicU64, tell: impl Fn(u64)) -> T {
     tokio::pin!(work);
     let mut ticks = interval(PROGRESS_PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

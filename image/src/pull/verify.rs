@@ -7,7 +7,7 @@ use serde::Deserialize;
 use super::{PullError, PullOptions};
 use crate::digest::Digest;
 use crate::manifest::{Descriptor, Manifest};
-use crate::policy::{Attachments, Demands, PolicyError, Signature};
+use crate::policy::{AttachmentConfig, Demands, PolicyError, Signature};
 use crate::reference::Reference;
 use crate::registries::Endpoint;
 use crate::registry::{RegistryError, Repository, Target};
@@ -16,7 +16,7 @@ const SIGNATURE_MEDIA_TYPE: &str = "application/vnd.dev.cosign.simplesigning.v1+
 const SIGNATURE_ANNOTATION: &str = "dev.cosignproject.cosign/signature";
 const BUNDLE_MEDIA_TYPE: &str = "application/vnd.dev.sigstore.bundle.v0.3+json";
 /// As what bundles are listed. Where cosign keeps the list, it names their configuration, which is empty.
-const LISTED_AS: [&str; 2] = [BUNDLE_MEDIA_TYPE, "application/vnd.oci.empty.v1+json"];
+const BUNDLE_ARTIFACT_TYPES: [&str; 2] = [BUNDLE_MEDIA_TYPE, "application/vnd.oci.empty.v1+json"];
 const PAYLOAD_BYTES_MAX: u64 = 64 << 10;
 /// Limit of bundles examined, since an image may have many referrers.
 const BUNDLES_MAX: usize = 50;
@@ -24,7 +24,7 @@ const BUNDLES_MAX: usize = 50;
 /// What an index or an artifact lists.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Listed {
+struct ArtifactListing {
     manifests: Vec<Entry>,
     layers: Vec<Entry>,
 }
@@ -39,19 +39,19 @@ struct Entry {
 }
 
 /// Fetches the signatures of an image's manifests and has them checked.
-pub(super) async fn check(
+pub(super) async fn verify_signatures(
     demands: &Demands,
     manifests: &[(Digest, Vec<u8>)],
     reference: &Reference,
     options: &PullOptions,
 ) -> Result<(), PullError> {
-    let attachments = Attachments::load(&options.policy.directories).map_err(PullError::Policy)?;
+    let attachments = AttachmentConfig::load(&options.policy.directories).map_err(PullError::Policy)?;
     let mut endpoints = options.registries.endpoints(reference).map_err(PullError::Registries)?;
     let place = |endpoint: &Endpoint| format!("{}/{}", endpoint.registry, endpoint.repository);
     // The real one, after its mirrors.
     let last = endpoints.last().map(place).unwrap_or_default();
     let suffix = demands.image().suffix();
-    endpoints.retain(|endpoint| attachments.are_beside(&place(endpoint), &suffix));
+    endpoints.retain(|endpoint| attachments.uses_sigstore_attachments(&place(endpoint), &suffix));
     if endpoints.is_empty() {
         let reference = demands.image().familiar();
         return Err(PullError::Policy(PolicyError::NotLookedFor { reference, place: last }));
@@ -59,20 +59,20 @@ pub(super) async fn check(
     let repository = options.repository_at(reference, endpoints).await?;
     let mut signatures = Vec::new();
     for (digest, _) in manifests {
-        signatures.extend(signatures_of(&repository, digest).await?);
+        signatures.extend(fetch_tag_signatures(&repository, digest).await?);
     }
     let digests: Vec<Digest> = manifests.iter().map(|(digest, _)| *digest).collect();
     if demands.check(&digests, &signatures).is_ok() {
         return Ok(());
     }
     for (digest, manifest) in manifests {
-        signatures.extend(bundled(&repository, digest, manifest).await?);
+        signatures.extend(fetch_bundle_signatures(&repository, digest, manifest).await?);
     }
     demands.check(&digests, &signatures).map_err(PullError::Policy)
 }
 
 /// The signatures under the tag that a manifest's digest makes.
-async fn signatures_of(repository: &Repository, digest: &Digest) -> Result<Vec<Signature>, PullError> {
+async fn fetch_tag_signatures(repository: &Repository, digest: &Digest) -> Result<Vec<Signature>, PullError> {
     let tag = format!("{}-{}.sig", digest.algorithm(), digest.hex());
     let (list, bytes) = match repository.manifest(Target::Tag(&tag)).await {
         Ok(found) => found,
@@ -86,45 +86,51 @@ async fn signatures_of(repository: &Repository, digest: &Digest) -> Result<Vec<S
     for layer in list.layers.iter().filter(|layer| layer.media_type == SIGNATURE_MEDIA_TYPE) {
         let Some(signature) = layer.annotations.get(SIGNATURE_ANNOTATION) else { continue };
         let payload =
-            repository.small_blob(layer, "signature", PAYLOAD_BYTES_MAX).await.map_err(PullError::Registry)?;
+            repository.fetch_small_blob(layer, "signature", PAYLOAD_BYTES_MAX).await.map_err(PullError::Registry)?;
         signatures.push(Signature { payload: payload.into(), signature: signature.clone() });
     }
     Ok(signatures)
 }
 
 /// The signatures in the bundles that refer to a manifest, as cosign 3 makes them.
-async fn bundled(repository: &Repository, digest: &Digest, manifest: &[u8]) -> Result<Vec<Signature>, PullError> {
-    let is_bundle = |entry: &Entry| entry.artifact_type.as_deref().is_some_and(|kind| LISTED_AS.contains(&kind));
-    let mut referring = listed(repository, Target::Referrers(digest)).await?.manifests;
+async fn fetch_bundle_signatures(
+    repository: &Repository,
+    digest: &Digest,
+    manifest: &[u8],
+) -> Result<Vec<Signature>, PullError> {
+    let is_bundle =
+        |entry: &Entry| entry.artifact_type.as_deref().is_some_and(|kind| BUNDLE_ARTIFACT_TYPES.contains(&kind));
+    let mut referring = fetch_listing(repository, Target::Referrers(digest)).await?.manifests;
     if !referring.iter().any(is_bundle) {
         // Without the registry's referrers API, the signer maintains the list under a tag.
         let tag = format!("{}-{}", digest.algorithm(), digest.hex());
-        referring = listed(repository, Target::Tag(&tag)).await?.manifests;
+        referring = fetch_listing(repository, Target::Tag(&tag)).await?.manifests;
     }
     let mut signatures = Vec::new();
     // It may be large, and signed by many.
     let manifest: Arc<[u8]> = manifest.into();
     for entry in referring.into_iter().filter(is_bundle).take(BUNDLES_MAX) {
-        let bundle = listed(repository, Target::Digest(&entry.digest)).await?.layers.into_iter().next();
+        let bundle = fetch_listing(repository, Target::Digest(&entry.digest)).await?.layers.into_iter().next();
         // A larger bundle is an attestation rather than a plain signature, and other media types are not bundles.
         let is_meant = |layer: &Entry| layer.media_type == BUNDLE_MEDIA_TYPE && layer.size <= PAYLOAD_BYTES_MAX;
         let Some(bundle) = bundle.filter(is_meant) else { continue };
-        let blob = Descriptor::plain(&bundle.media_type, bundle.digest, bundle.size);
-        let bytes = repository.small_blob(&blob, "signature", PAYLOAD_BYTES_MAX).await.map_err(PullError::Registry)?;
-        signatures.extend(Signature::in_bundle(&bytes, &manifest));
+        let blob = Descriptor::for_local_blob(&bundle.media_type, bundle.digest, bundle.size);
+        let bytes =
+            repository.fetch_small_blob(&blob, "signature", PAYLOAD_BYTES_MAX).await.map_err(PullError::Registry)?;
+        signatures.extend(Signature::from_bundle(&bytes, &manifest));
     }
     Ok(signatures)
 }
 
 /// What a document lists: nothing if there is none, or if the registry does not know what is asked for.
-async fn listed(repository: &Repository, target: Target<'_>) -> Result<Listed, PullError> {
+async fn fetch_listing(repository: &Repository, target: Target<'_>) -> Result<ArtifactListing, PullError> {
     match repository.manifest(target).await {
         Ok((_, bytes)) => Ok(serde_json::from_slice(&bytes).unwrap_or_default()),
         Err(
             RegistryError::ManifestUnknown { .. }
             | RegistryError::NameUnknown { .. }
             | RegistryError::Status { status: 400 | 405 | 501, .. },
-        ) => Ok(Listed::default()),
+        ) => Ok(ArtifactListing::default()),
         Err(error) => Err(PullError::Registry(error)),
     }
 }

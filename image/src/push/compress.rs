@@ -8,35 +8,35 @@ use flate2::write::GzEncoder;
 
 use super::PushError;
 use crate::digest::{Digest, Hasher, ImageId};
-use crate::export::{Portable, is_plain};
-use crate::store::{ImageStore, IoContext, StoreError, Work};
+use crate::export::{ExportManifest, is_uncompressed};
+use crate::store::{ImageStore, IoContext, StoreError, WorkDir};
 
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// The image as a registry should have it. What came from one is left as it came.
-pub(super) fn packed(store: &ImageStore, id: &ImageId) -> Result<Portable, PushError> {
+pub(super) fn compress_for_push(store: &ImageStore, id: &ImageId) -> Result<ExportManifest, PushError> {
     let image = store.image(id)?;
-    let portable = Portable::of(store, &image)?;
-    if !image.repo_digests.is_empty() || !portable.layers.iter().any(is_plain) {
+    let portable = ExportManifest::for_image(store, &image)?;
+    if !image.repo_digests.is_empty() || !portable.layers.iter().any(is_uncompressed) {
         return Ok(portable);
     }
-    store.sweep_dead_work()?;
-    let work = store.start_work()?;
+    store.remove_stale_work_dirs()?;
+    let work = store.create_work_dir()?;
     for layer in &image.layers {
-        let blob = store.blob_of(&layer.diff_id);
+        let blob = store.layer_blob_digest(&layer.diff_id);
         // A plain archive goes by the name of its layer.
         if blob == Some(layer.diff_id) {
             compress(store, &work, &layer.diff_id)?;
         }
     }
-    Ok(Portable::here(store, &image)?)
+    Ok(ExportManifest::from_stored_layers(store, &image)?)
 }
 
-fn compress(store: &ImageStore, work: &Work, diff_id: &Digest) -> Result<(), PushError> {
+fn compress(store: &ImageStore, work: &WorkDir, diff_id: &Digest) -> Result<(), PushError> {
     let (source, target) = (store.blob_path(diff_id), work.path().join(diff_id.hex()));
     let mut plain = File::open(&source).during("open", &source)?;
     let file = File::create(&target).during("create", &target)?;
-    let output = BufWriter::with_capacity(BUFFER_BYTES, Hashed { file, hasher: Hasher::new() });
+    let output = BufWriter::with_capacity(BUFFER_BYTES, HashingWriter { file, hasher: Hasher::new() });
     let mut encoder = GzEncoder::new(output, Compression::default());
     let mut hasher = Hasher::new();
     let mut buffer = vec![0; BUFFER_BYTES];
@@ -57,12 +57,12 @@ fn compress(store: &ImageStore, work: &Work, diff_id: &Digest) -> Result<(), Pus
     Ok(store.repack_layer(diff_id, output.hasher.finish(), &target)?)
 }
 
-struct Hashed {
+struct HashingWriter {
     file: File,
     hasher: Hasher,
 }
 
-impl Write for Hashed {
+impl Write for HashingWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = self.file.write(bytes)?;
         self.hasher.update(&bytes[..count]);

@@ -18,14 +18,14 @@ use std::sync::atomic::AtomicU64;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::sleep;
 
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::digest::{Digest, ImageId};
-use crate::export::Portable;
+use crate::export::ExportManifest;
 use crate::manifest::Descriptor;
-use crate::pull::{LayerEvent, Progress, PullOptions, telling};
+use crate::pull::{LayerEvent, Progress, PullOptions, with_progress};
 use crate::reference::Reference;
-use crate::registry::{Place, Receiver, RegistryError, Upload};
-use crate::store::{Holds, ImageRecord, ImageStore, Work};
+use crate::registry::{PushTarget, RegistryError, ScopedUrl, Upload};
+use crate::store::{GcRoots, ImageRecord, ImageStore, WorkDir};
 
 /// Maximum number of repositories to try for a cross-repository mount of one blob.
 const SOURCES_MAX: usize = 2;
@@ -44,13 +44,13 @@ pub struct Pushed {
 /// One push.
 struct Push<'a> {
     store: &'a ImageStore,
-    receiver: Receiver<'a>,
+    receiver: PushTarget<'a>,
     options: &'a PullOptions,
     progress: &'a dyn Progress,
 }
 
 /// A blob, and which repositories of the registry may have it.
-struct Parcel {
+struct BlobUpload {
     blob: Descriptor,
     /// By which it is shown: a layer's archive goes by other names in other places.
     shown: Option<Digest>,
@@ -67,88 +67,88 @@ pub async fn push(
     options: &PullOptions,
     progress: &dyn Progress,
 ) -> Result<Pushed, PushError> {
-    let (id, work) = hold(store, reference)?;
+    let (id, work) = find_and_hold_image(store, reference)?;
     let image = {
         let store = store.clone();
-        aside(move || compress::packed(&store, &id)).await?
+        run_blocking(move || compress::compress_for_push(&store, &id)).await?
     };
-    let mut parcels = parcels(store, reference, options, &id, &image)?;
+    let mut parcels = plan_uploads(store, reference, options, &id, &image)?;
     let sources: Vec<String> = parcels.iter().flat_map(|parcel| parcel.sources.clone()).collect();
     let repository = options.repository(reference).await.map_err(PushError::Options)?.for_push(&sources);
     parcels.iter().filter_map(|parcel| parcel.shown).for_each(|shown| progress.layer(&shown, LayerEvent::Preparing));
     let alone;
-    let receiver = match repository.receiver().await {
+    let receiver = match repository.connect_for_push().await {
         // An account that may push here may lack read access to the mount sources, and some registries then deny both.
         Err(RegistryError::PushDenied { .. }) if !sources.is_empty() => {
             parcels.iter_mut().for_each(|parcel| parcel.sources.clear());
             alone = options.repository(reference).await.map_err(PushError::Options)?.for_push(&[]);
-            alone.receiver().await?
+            alone.connect_for_push().await?
         }
         found => found?,
     };
     let push = Push { store, receiver, options, progress };
     // Collected: a push that holds a closure could not be sent to another thread.
-    let sending: Vec<_> = parcels.iter().map(|parcel| push.blob(parcel)).collect();
+    let sending: Vec<_> = parcels.iter().map(|parcel| push.push_blob(parcel)).collect();
     stream::iter(sending).buffer_unordered(options.parallel_layers.max(1)).try_collect::<()>().await?;
     let tag = reference.tag().unwrap_or("latest");
     push.receiver.put_manifest(tag, &image.media_type, &image.digest, &image.bytes).await?;
     let pushed = Pushed { id, digest: image.digest, size: image.bytes.len() as u64 };
     let (store, name) = (store.clone(), reference.only_digest(image.digest));
-    aside(move || remember(&store, &work, id, image, name)).await?;
+    run_blocking(move || record_repo_digest(&store, &work, id, image, name)).await?;
     Ok(pushed)
 }
 
 /// Finds the image and keeps it from being removed.
-fn hold(store: &ImageStore, reference: &Reference) -> Result<(ImageId, Work), PushError> {
-    let work = store.start_work()?;
-    let Some(id) = store.id_of(reference)? else {
-        return Err(match store.tags_of(reference)?.is_empty() {
+fn find_and_hold_image(store: &ImageStore, reference: &Reference) -> Result<(ImageId, WorkDir), PushError> {
+    let work = store.create_work_dir()?;
+    let Some(id) = store.lookup_image_id(reference)? else {
+        return Err(match store.repository_tags(reference)?.is_empty() {
             true => PushError::NoImage { name: reference.familiar_name() },
             false => PushError::NoTag { name: reference.familiar() },
         });
     };
-    let mut held = Holds { images: [id].into(), ..Holds::default() };
-    store.hold(&work, &held)?;
+    let mut held = GcRoots { images: [id].into(), ..GcRoots::default() };
+    store.protect_from_gc(&work, &held)?;
     // It was there before it was held; is it still?
-    held.blobs = store.archives_of(&store.image(&id)?);
-    store.hold(&work, &held)?;
+    held.blobs = store.layer_archives(&store.image(&id)?);
+    store.protect_from_gc(&work, &held)?;
     Ok((id, work))
 }
 
 /// Configuration and layers, each once.
-fn parcels(
+fn plan_uploads(
     store: &ImageStore,
     reference: &Reference,
     options: &PullOptions,
     id: &ImageId,
-    image: &Portable,
-) -> Result<Vec<Parcel>, PushError> {
+    image: &ExportManifest,
+) -> Result<Vec<BlobUpload>, PushError> {
     let diff_ids = store.image(id)?.layers.into_iter().map(|layer| Some(layer.diff_id));
-    let mut parcels: Vec<Parcel> = Vec::new();
+    let mut parcels: Vec<BlobUpload> = Vec::new();
     for (blob, shown) in image.layers.iter().zip(diff_ids).chain([(&image.config, None)]) {
         if parcels.iter().any(|parcel| parcel.blob.digest == blob.digest) {
             continue;
         }
         let mut sources = Vec::new();
-        for other in store.repositories_with(&blob.digest)? {
-            let path = path_beside(options, reference, &other).filter(|path| !sources.contains(path));
+        for other in store.repositories_with_blob(&blob.digest)? {
+            let path = mount_source_path(options, reference, &other).filter(|path| !sources.contains(path));
             sources.extend(path);
         }
         sources.truncate(SOURCES_MAX);
-        parcels.push(Parcel { blob: blob.clone(), shown, sources });
+        parcels.push(BlobUpload { blob: blob.clone(), shown, sources });
     }
     Ok(parcels)
 }
 
 /// What another repository is called where the image is pushed to; `None` if it is not there.
-fn path_beside(options: &PullOptions, reference: &Reference, other: &Reference) -> Option<String> {
+fn mount_source_path(options: &PullOptions, reference: &Reference, other: &Reference) -> Option<String> {
     let place = |name: &Reference| options.registries.endpoints(name).ok()?.into_iter().find(|place| !place.is_mirror);
     let (here, there) = (place(reference)?, place(other)?);
     (here.host == there.host && here.repository != there.repository).then_some(there.repository)
 }
 
 impl Push<'_> {
-    async fn blob(&self, parcel: &Parcel) -> Result<(), PushError> {
+    async fn push_blob(&self, parcel: &BlobUpload) -> Result<(), PushError> {
         let tell = |event| {
             if let Some(shown) = &parcel.shown {
                 self.progress.layer(shown, event);
@@ -160,7 +160,7 @@ impl Push<'_> {
         }
         let mut place = None;
         for from in &parcel.sources {
-            match self.receiver.begin(Some((&parcel.blob.digest, from))).await {
+            match self.receiver.start_upload(Some((&parcel.blob.digest, from))).await {
                 Ok(Upload::Mounted) => {
                     tell(LayerEvent::Mounted { from: from.clone() });
                     return Ok(());
@@ -178,7 +178,7 @@ impl Push<'_> {
             attempt += 1;
             let at = match place.take() {
                 Some(at) => Upload::At(at),
-                None => self.receiver.begin(None).await?,
+                None => self.receiver.start_upload(None).await?,
             };
             let Upload::At(at) = at else { return Ok(()) };
             match self.send(parcel, at, &tell).await {
@@ -196,17 +196,23 @@ impl Push<'_> {
         Ok(())
     }
 
-    async fn send(&self, parcel: &Parcel, at: Place, tell: &impl Fn(LayerEvent)) -> Result<(), RegistryError> {
+    async fn send(&self, parcel: &BlobUpload, at: ScopedUrl, tell: &impl Fn(LayerEvent)) -> Result<(), RegistryError> {
         let (sent, total) = (Arc::new(AtomicU64::new(0)), parcel.blob.size);
         let file = self.store.blob_path(&parcel.blob.digest);
-        let sending = self.receiver.send(at, &parcel.blob, &file, &sent);
-        telling(sending, &sent, |current| tell(LayerEvent::Pushing { current, total })).await
+        let sending = self.receiver.upload_blob(at, &parcel.blob, &file, &sent);
+        with_progress(sending, &sent, |current| tell(LayerEvent::Pushing { current, total })).await
     }
 }
 
 /// The registry knows the image by a digest now, and so does this machine.
-fn remember(store: &ImageStore, work: &Work, id: ImageId, image: Portable, name: Reference) -> Result<(), PushError> {
-    if store.id_of(&name)? == Some(id) {
+fn record_repo_digest(
+    store: &ImageStore,
+    work: &WorkDir,
+    id: ImageId,
+    image: ExportManifest,
+    name: Reference,
+) -> Result<(), PushError> {
+    if store.lookup_image_id(&name)? == Some(id) {
         return Ok(());
     }
     store.put_blob_if_missing(work, &image.digest, &image.bytes, false)?;

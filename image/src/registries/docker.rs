@@ -10,7 +10,7 @@ use skep_common::daemon_json;
 
 use super::{Endpoint, RegistriesError, Scheme};
 use crate::reference::{DEFAULT_DOMAIN, Reference};
-use crate::registry::addresses_of_now;
+use crate::registry::resolve_blocking;
 
 /// The registry settings of `daemon.json`.
 #[derive(Debug, Clone, Default)]
@@ -24,7 +24,7 @@ pub(super) struct DockerSettings {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
-struct Wire {
+struct DaemonJsonRegistries {
     registry_mirrors: Option<Vec<String>>,
     insecure_registries: Option<Vec<String>>,
 }
@@ -36,7 +36,7 @@ impl DockerSettings {
     }
 
     fn parse(settings: Map<String, Value>) -> Result<Self, String> {
-        let wire: Wire = serde_json::from_value(settings.into())
+        let wire: DaemonJsonRegistries = serde_json::from_value(settings.into())
             .map_err(|error| format!("registry-mirrors and insecure-registries must be lists of strings: {error}"))?;
         let mut parsed = Self::default();
         for text in wire.registry_mirrors.unwrap_or_default() {
@@ -71,7 +71,7 @@ impl DockerSettings {
             Ok(address) => address.is_loopback() || is_listed(&address),
             Err(_) if self.insecure_subnets.is_empty() || host == DEFAULT_DOMAIN => false,
             // A name that does not resolve stays secure, and fails when it is connected to.
-            Err(_) => addresses_of_now(host).is_ok_and(|addresses| addresses.iter().any(is_listed)),
+            Err(_) => resolve_blocking(host).is_ok_and(|addresses| addresses.iter().any(is_listed)),
         }
     }
 

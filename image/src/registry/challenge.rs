@@ -36,10 +36,10 @@ fn parse_header(text: &str) -> Vec<Challenge> {
         }
         rest = rest.trim_start_matches([' ', ',', '\t']);
     }
-    challenges.into_iter().filter_map(|(scheme, parameters)| challenge(&scheme, parameters)).collect()
+    challenges.into_iter().filter_map(|(scheme, parameters)| build_challenge(&scheme, parameters)).collect()
 }
 
-fn challenge(scheme: &str, mut parameters: BTreeMap<String, String>) -> Option<Challenge> {
+fn build_challenge(scheme: &str, mut parameters: BTreeMap<String, String>) -> Option<Challenge> {
     match scheme {
         "basic" => Some(Challenge::Basic),
         "bearer" => Some(Challenge::Bearer {

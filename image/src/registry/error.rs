@@ -240,13 +240,13 @@ impl RegistryError {
             | RegistryError::Broken { .. }
             | RegistryError::TooManyRequests { .. }
             | RegistryError::Truncated { .. } => true,
-            RegistryError::Status { status, .. } => may_pass(*status),
+            RegistryError::Status { status, .. } => is_retryable_status(*status),
             _ => false,
         }
     }
 
     /// Whether the registry responded, so that trying the other URL scheme would not help.
-    pub(super) fn is_answer(&self) -> bool {
+    pub(super) fn is_registry_response(&self) -> bool {
         !matches!(
             self,
             RegistryError::Refused { .. }
@@ -261,7 +261,7 @@ impl RegistryError {
     }
 
     /// Ranks how informative the error is, to choose among the errors of several endpoints.
-    pub(super) fn weight(&self) -> u8 {
+    pub(super) fn specificity(&self) -> u8 {
         match self {
             RegistryError::NotTls { .. } => 0,
             RegistryError::Refused { .. } | RegistryError::Unreachable { .. } => 1,
@@ -321,7 +321,7 @@ impl RegistryError {
             {
                 return RegistryError::Refused { host };
             }
-            if let Some(tls) = find_tls(current) {
+            if let Some(tls) = find_tls_error(current) {
                 return RegistryError::from_tls(host, tls);
             }
             reason = current.to_string();
@@ -343,12 +343,12 @@ impl RegistryError {
 }
 
 /// Whether an HTTP status may be transient. 501 (Not Implemented) is permanent.
-pub(super) fn may_pass(status: u16) -> bool {
+pub(super) fn is_retryable_status(status: u16) -> bool {
     matches!(status, 408 | 429) || (status >= 500 && status != 501)
 }
 
 /// Finds a wrapped rustls error. An error inside an `io::Error` is not in its `source()` chain.
-fn find_tls<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a rustls::Error> {
+fn find_tls_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a rustls::Error> {
     let mut current = error;
     loop {
         if let Some(tls) = current.downcast_ref::<rustls::Error>() {

@@ -62,7 +62,7 @@ impl<'a> Failover<'a> {
         self.health()[self.current] = match &result {
             Ok(_) => Health::Working,
             // A broken connection must not downgrade a registry that speaks TLS to plain HTTP.
-            Err(error) if error.is_answer() || has_responded => Health::Refusing,
+            Err(error) if error.is_registry_response() || has_responded => Health::Refusing,
             Err(_) => Health::Unreachable,
         };
         match result {
@@ -70,7 +70,7 @@ impl<'a> Failover<'a> {
                 let failures = self.failures();
                 for (_, note) in failures.iter().filter(|(index, _)| self.is_other_mirror(*index)) {
                     tracing::info!("{note}");
-                    self.repository.note(note.clone());
+                    self.repository.add_note(note.clone());
                 }
                 Some(value)
             }
@@ -91,7 +91,7 @@ impl<'a> Failover<'a> {
         let endpoint = |index: usize| &self.repository.transports[index].endpoint;
         let is_best = |(index, error): &(&usize, &RegistryError)| {
             let siblings = self.errors.iter().filter(|(other, _)| endpoint(**other).host == endpoint(**index).host);
-            siblings.into_iter().all(|(other, sibling)| (sibling.weight(), other) <= (error.weight(), *index))
+            siblings.into_iter().all(|(other, sibling)| (sibling.specificity(), other) <= (error.specificity(), *index))
         };
         let describe = |(index, error): (&usize, &RegistryError)| {
             let kind = if endpoint(*index).is_mirror { "mirror" } else { "registry" };
@@ -103,10 +103,10 @@ impl<'a> Failover<'a> {
     /// The most informative error. If several hosts were tried, it lists each with its reason.
     pub(super) fn into_error(self) -> RegistryError {
         let failures: Vec<String> = self.failures().into_iter().map(|(_, text)| text).collect();
-        match self.errors.into_values().max_by_key(RegistryError::weight) {
+        match self.errors.into_values().max_by_key(RegistryError::specificity) {
             Some(error) if failures.len() > 1 => error.with_suffix(&format!(" (tried {})", failures.join("; "))),
             Some(error) => error,
-            None => self.repository.nowhere(),
+            None => self.repository.no_endpoint_error(),
         }
     }
 }

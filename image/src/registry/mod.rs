@@ -17,14 +17,18 @@ mod transport;
 mod upload;
 
 pub use error::RegistryError;
-pub use resolver::{Resolver, addresses_of, addresses_of_now};
+#[allow(deprecated)]
+pub use resolver::addresses_of_now;
+pub use resolver::{Resolver, addresses_of, resolve_blocking};
+#[allow(deprecated)]
 pub use search::Found;
+pub use search::SearchResult;
 pub use settings::{Credentials, RegistrySettings, Timeouts};
 pub use tls::{install_crypto_provider, tls_client};
 
-pub(crate) use tls::files_ending;
-pub(crate) use transport::{Pace, Place, Transport};
-pub(crate) use upload::{Receiver, Upload};
+pub(crate) use tls::files_with_extension;
+pub(crate) use transport::{ScopedUrl, Throughput, Transport};
+pub(crate) use upload::{PushTarget, Upload};
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -36,11 +40,11 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::digest::Digest;
-use crate::manifest::{ACCEPTED, Descriptor, MANIFEST_BYTES_MAX};
+use crate::manifest::{ACCEPTED_MEDIA_TYPES, Descriptor, MANIFEST_BYTES_MAX};
 use crate::reference::Reference;
 use crate::registries::Endpoint;
 use failover::{Failover, Health};
-use transport::{Answer, Refusal};
+use transport::{ErrorResponse, RequestOutcome};
 
 const DIGEST_HEADER: &str = "docker-content-digest";
 /// Maximum attempts for one blob download, even if each attempt makes some progress.
@@ -96,7 +100,7 @@ impl Repository {
         let mut failover = Failover::new(self);
         while let Some(transport) = failover.next_endpoint() {
             let path = manifest_path(transport, target);
-            let result = match self.request(transport, Method::HEAD, &path, &accept(), Some(target)).await {
+            let result = match self.request(transport, Method::HEAD, &path, &accept_headers(), Some(target)).await {
                 // A GET confirms that it is missing and returns the error message of the registry.
                 Err(
                     RegistryError::Status { status: 405 | 501, .. }
@@ -116,18 +120,22 @@ impl Repository {
     pub(crate) async fn manifest(&self, target: Target<'_>) -> Result<(Digest, Vec<u8>), RegistryError> {
         let mut failover = Failover::new(self);
         while let Some(transport) = failover.next_endpoint() {
-            if let Some(manifest) = failover.record(self.manifest_at(transport, target).await) {
+            if let Some(manifest) = failover.record(self.fetch_manifest_from(transport, target).await) {
                 return Ok(manifest);
             }
         }
         Err(failover.into_error())
     }
 
-    async fn manifest_at(&self, transport: &Transport, target: Target<'_>) -> Result<(Digest, Vec<u8>), RegistryError> {
+    async fn fetch_manifest_from(
+        &self,
+        transport: &Transport,
+        target: Target<'_>,
+    ) -> Result<(Digest, Vec<u8>), RegistryError> {
         let path = manifest_path(transport, target);
-        let response = self.request(transport, Method::GET, &path, &accept(), Some(target)).await?;
+        let response = self.request(transport, Method::GET, &path, &accept_headers(), Some(target)).await?;
         let stated = response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
-        let bytes = transport.body(response, "manifest", MANIFEST_BYTES_MAX as usize).await?;
+        let bytes = transport.read_body(response, "manifest", MANIFEST_BYTES_MAX as usize).await?;
         let lacks_version =
             || !serde_json::from_slice(&bytes).is_ok_and(|it: serde_json::Value| it.get("schemaVersion").is_some());
         if bytes.trim_ascii_start().starts_with(b"<") || (transport.endpoint.is_mirror && lacks_version()) {
@@ -138,7 +146,8 @@ impl Repository {
             Target::Digest(digest) => Some(*digest),
             Target::Tag(_) | Target::Referrers(_) => stated,
         };
-        let actual = expected.map_or_else(|| Digest::of(&bytes), |expected: Digest| expected.of_same_kind(&bytes));
+        let actual =
+            expected.map_or_else(|| Digest::of(&bytes), |expected: Digest| expected.digest_with_same_algorithm(&bytes));
         match expected {
             Some(expected) if expected != actual => {
                 Err(RegistryError::WrongDigest { host: transport.host(), what: "manifest", expected, actual })
@@ -148,7 +157,7 @@ impl Repository {
     }
 
     /// A small blob's bytes, verified.
-    pub(crate) async fn small_blob(
+    pub(crate) async fn fetch_small_blob(
         &self,
         blob: &Descriptor,
         what: &'static str,
@@ -156,14 +165,14 @@ impl Repository {
     ) -> Result<Vec<u8>, RegistryError> {
         let mut failover = Failover::new(self);
         while let Some(transport) = failover.next_endpoint() {
-            if let Some(bytes) = failover.record(self.small_blob_at(transport, blob, what, bytes_max).await) {
+            if let Some(bytes) = failover.record(self.fetch_small_blob_from(transport, blob, what, bytes_max).await) {
                 return Ok(bytes);
             }
         }
         Err(failover.into_error())
     }
 
-    async fn small_blob_at(
+    async fn fetch_small_blob_from(
         &self,
         transport: &Transport,
         blob: &Descriptor,
@@ -176,12 +185,12 @@ impl Repository {
         if blob.size > bytes_max {
             return Err(RegistryError::TooLarge { host, what, bytes_max });
         }
-        let bytes = transport.body(response, what, bytes_max as usize).await?;
+        let bytes = transport.read_body(response, what, bytes_max as usize).await?;
         if bytes.len() as u64 != blob.size {
             let (expected, received) = (blob.size, bytes.len() as u64);
             return Err(RegistryError::WrongSize { host, digest: blob.digest, expected, received });
         }
-        let actual = blob.digest.of_same_kind(&bytes);
+        let actual = blob.digest.digest_with_same_algorithm(&bytes);
         if actual != blob.digest {
             return Err(RegistryError::WrongDigest { host, what, expected: blob.digest, actual });
         }
@@ -200,26 +209,26 @@ impl Repository {
         mut progress: impl FnMut(BlobEvent),
     ) -> Result<String, RegistryError> {
         let mut received = 0;
-        let mut sink = Sink { sender: &sender, received: &mut received, progress: &mut progress };
+        let mut sink = BlobSink { sender: &sender, received: &mut received, progress: &mut progress };
         let mut failover = Failover::new(self);
         while let Some(transport) = failover.next_endpoint() {
-            if failover.record(self.stream_blob_at(transport, blob, &mut sink).await).is_some() {
+            if failover.record(self.stream_blob_from(transport, blob, &mut sink).await).is_some() {
                 return Ok(transport.host());
             }
         }
         Err(failover.into_error())
     }
 
-    async fn stream_blob_at<F: FnMut(BlobEvent)>(
+    async fn stream_blob_from<F: FnMut(BlobEvent)>(
         &self,
         transport: &Transport,
         blob: &Descriptor,
-        sink: &mut Sink<'_, F>,
+        sink: &mut BlobSink<'_, F>,
     ) -> Result<(), RegistryError> {
         let (mut attempt, mut without_progress, mut last) = (0, 0, None);
         loop {
             let before = *sink.received;
-            let Err(error) = self.blob_part(transport, blob, sink).await else { return Ok(()) };
+            let Err(error) = self.download_blob_range(transport, blob, sink).await else { return Ok(()) };
             let has_progressed = *sink.received > before;
             // Only the end of the body is missing. The receiver verifies the digest.
             if has_progressed && *sink.received == blob.size && error.is_retryable() {
@@ -231,7 +240,7 @@ impl Repository {
             let is_unreachable = !has_progressed && transport.is_unreachable(&error);
             let hopeless = is_unreachable || !error.is_retryable();
             tracing::debug!(%error, blob = %blob.digest, received = *sink.received, "blob download failed");
-            let error = better(last.take(), error);
+            let error = more_specific_error(last.take(), error);
             if hopeless || without_progress >= transport.timeouts.attempts || attempt >= BLOB_ATTEMPTS_MAX {
                 return Err(error);
             }
@@ -243,11 +252,11 @@ impl Repository {
     }
 
     /// Downloads as much of a blob as one connection delivers.
-    async fn blob_part<F: FnMut(BlobEvent)>(
+    async fn download_blob_range<F: FnMut(BlobEvent)>(
         &self,
         transport: &Transport,
         blob: &Descriptor,
-        sink: &mut Sink<'_, F>,
+        sink: &mut BlobSink<'_, F>,
     ) -> Result<(), RegistryError> {
         let mut headers = HeaderMap::new();
         let offset = *sink.received;
@@ -258,8 +267,8 @@ impl Repository {
         }
         let path = blob_path(transport, &blob.digest);
         let mut response = match transport.request(Method::GET, &path, &headers).await? {
-            Answer::Good(response) => response,
-            Answer::Refused(refusal) => return Err(self.explain(transport, refusal, None)),
+            RequestOutcome::Good(response) => response,
+            RequestOutcome::Refused(refusal) => return Err(self.map_error_response(transport, refusal, None)),
         };
         let start = range_start(&response);
         let wrong = |received| RegistryError::WrongSize {
@@ -279,8 +288,8 @@ impl Repository {
         }
         // A server without range support restarts at offset 0: skip the bytes already received.
         let mut skip = offset - start;
-        let mut pace = Pace::default();
-        while let Some(mut piece) = transport.piece(&mut response, &mut pace).await? {
+        let mut pace = Throughput::default();
+        while let Some(mut piece) = transport.next_chunk(&mut response, &mut pace).await? {
             let skipped = skip.min(piece.len() as u64);
             skip -= skipped;
             let piece = piece.split_off(usize::try_from(skipped).unwrap_or(usize::MAX));
@@ -305,7 +314,7 @@ impl Repository {
     }
 
     /// Sends the request to each endpoint in turn until one succeeds.
-    async fn ask(
+    async fn request_with_failover(
         &self,
         method: Method,
         path: impl Fn(&Transport) -> String,
@@ -332,14 +341,14 @@ impl Repository {
         target: Option<Target<'_>>,
     ) -> Result<Response, RegistryError> {
         match transport.request(method, path, headers).await {
-            Ok(Answer::Good(response)) => Ok(response),
-            Ok(Answer::Refused(refusal)) => Err(self.explain(transport, refusal, target)),
-            Err(RegistryError::Unauthorized { detail, .. }) => Err(self.denied(detail)),
+            Ok(RequestOutcome::Good(response)) => Ok(response),
+            Ok(RequestOutcome::Refused(refusal)) => Err(self.map_error_response(transport, refusal, target)),
+            Err(RegistryError::Unauthorized { detail, .. }) => Err(self.access_denied_error(detail)),
             Err(error) => Err(error),
         }
     }
 
-    fn note(&self, note: String) {
+    fn add_note(&self, note: String) {
         let mut notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
         if !notes.contains(&note) {
             notes.push(note);
@@ -351,12 +360,12 @@ impl Repository {
         std::mem::take(&mut self.notes.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn nowhere(&self) -> RegistryError {
+    fn no_endpoint_error(&self) -> RegistryError {
         let host = self.reference.domain().to_owned();
         RegistryError::Unreachable { host, reason: "no endpoint is configured for it".into() }
     }
 
-    fn denied(&self, detail: String) -> RegistryError {
+    fn access_denied_error(&self, detail: String) -> RegistryError {
         let detail = match &self.hint {
             Some(hint) => format!("{detail} ({hint})"),
             None => detail,
@@ -365,12 +374,17 @@ impl Repository {
     }
 
     /// Maps an error response to Docker's error message.
-    fn explain(&self, transport: &Transport, refusal: Refusal, target: Option<Target<'_>>) -> RegistryError {
+    fn map_error_response(
+        &self,
+        transport: &Transport,
+        refusal: ErrorResponse,
+        target: Option<Target<'_>>,
+    ) -> RegistryError {
         let detail =
             |default: &str| if refusal.detail.is_empty() { default.to_owned() } else { refusal.detail.clone() };
         match (refusal.status, target) {
-            (401, _) => self.denied(detail("unauthorized: authentication required")),
-            (403, _) => self.denied(detail("denied: requested access to the resource is denied")),
+            (401, _) => self.access_denied_error(detail("unauthorized: authentication required")),
+            (403, _) => self.access_denied_error(detail("denied: requested access to the resource is denied")),
             (404, Some(_)) if refusal.code == "NAME_UNKNOWN" => {
                 RegistryError::NameUnknown { name: self.reference.familiar_name(), detail: refusal.detail }
             }
@@ -383,12 +397,12 @@ impl Repository {
                 };
                 RegistryError::ManifestUnknown { reference, detail: detail("manifest unknown: manifest unknown") }
             }
-            _ => transport.refused(refusal),
+            _ => transport.status_error(refusal),
         }
     }
 }
 
-struct Sink<'a, F> {
+struct BlobSink<'a, F> {
     sender: &'a mpsc::Sender<Bytes>,
     received: &'a mut u64,
     progress: &'a mut F,
@@ -401,18 +415,18 @@ pub(crate) async fn check_login(
     let mut last: Option<RegistryError> = None;
     for transport in transports {
         let mut transport = transport?;
-        transport.for_login();
+        transport.use_login_scopes();
         let error = match transport.request(Method::GET, "", &HeaderMap::new()).await {
-            Ok(Answer::Good(_)) => return Ok(()),
-            Ok(Answer::Refused(refusal)) if matches!(refusal.status, 401 | 403) => {
+            Ok(RequestOutcome::Good(_)) => return Ok(()),
+            Ok(RequestOutcome::Refused(refusal)) if matches!(refusal.status, 401 | 403) => {
                 let host = transport.host();
                 return Err(RegistryError::Unauthorized { host, detail: "incorrect username or password".into() });
             }
-            Ok(Answer::Refused(refusal)) => transport.refused(refusal),
+            Ok(RequestOutcome::Refused(refusal)) => transport.status_error(refusal),
             Err(error) => error,
         };
-        let answered = error.is_answer();
-        last = Some(better(last, error));
+        let answered = error.is_registry_response();
+        last = Some(more_specific_error(last, error));
         if answered {
             break;
         }
@@ -422,15 +436,17 @@ pub(crate) async fn check_login(
 }
 
 /// Returns the more informative error; on a tie the later one, as mirrors are tried before the upstream registry.
-fn better(previous: Option<RegistryError>, error: RegistryError) -> RegistryError {
+fn more_specific_error(previous: Option<RegistryError>, error: RegistryError) -> RegistryError {
     match previous {
-        Some(previous) if previous.weight() > error.weight() => previous,
+        Some(previous) if previous.specificity() > error.specificity() => previous,
         _ => error,
     }
 }
 
-fn accept() -> HeaderMap {
-    HeaderMap::from_iter(HeaderValue::from_str(&ACCEPTED.join(", ")).ok().map(|accepted| (ACCEPT, accepted)))
+fn accept_headers() -> HeaderMap {
+    HeaderMap::from_iter(
+        HeaderValue::from_str(&ACCEPTED_MEDIA_TYPES.join(", ")).ok().map(|accepted| (ACCEPT, accepted)),
+    )
 }
 
 fn manifest_path(transport: &Transport, target: Target<'_>) -> String {

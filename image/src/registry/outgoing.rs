@@ -12,11 +12,11 @@ use reqwest::{Body, RequestBuilder};
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
-const PIECE_BYTES: u64 = 256 << 10;
+const READ_CHUNK_BYTES: u64 = 256 << 10;
 
 /// A body that can be sent again.
 #[derive(Debug, Clone)]
-pub(super) struct Outgoing {
+pub(super) struct RequestBody {
     content: Content,
     /// Bytes sent so far.
     sent: Arc<AtomicU64>,
@@ -28,17 +28,17 @@ enum Content {
     File { path: PathBuf, start: u64, length: u64 },
 }
 
-impl Outgoing {
-    pub(super) fn bytes(bytes: impl Into<Bytes>) -> Outgoing {
-        Outgoing { content: Content::Memory(bytes.into()), sent: Arc::default() }
+impl RequestBody {
+    pub(super) fn bytes(bytes: impl Into<Bytes>) -> RequestBody {
+        RequestBody { content: Content::Memory(bytes.into()), sent: Arc::default() }
     }
 
     /// `sent` starts at `start`, so it tracks how much of the whole file has been sent.
-    pub(super) fn part(path: PathBuf, start: u64, length: u64, sent: Arc<AtomicU64>) -> Outgoing {
-        Outgoing { content: Content::File { path, start, length }, sent }
+    pub(super) fn from_file_range(path: PathBuf, start: u64, length: u64, sent: Arc<AtomicU64>) -> RequestBody {
+        RequestBody { content: Content::File { path, start, length }, sent }
     }
 
-    pub(super) fn sent(&self) -> u64 {
+    pub(super) fn bytes_sent(&self) -> u64 {
         self.sent.load(Ordering::Relaxed)
     }
 
@@ -47,16 +47,21 @@ impl Outgoing {
             Content::Memory(bytes) => request.body(bytes.clone()),
             Content::File { path, start, length } => {
                 self.sent.store(*start, Ordering::Relaxed);
-                let reading =
-                    Reading { path: path.clone(), file: None, at: *start, left: *length, sent: Arc::clone(&self.sent) };
-                let pieces = stream::try_unfold(reading, Reading::next);
+                let reading = FileRangeReader {
+                    path: path.clone(),
+                    file: None,
+                    at: *start,
+                    left: *length,
+                    sent: Arc::clone(&self.sent),
+                };
+                let pieces = stream::try_unfold(reading, FileRangeReader::next);
                 request.header(CONTENT_LENGTH, *length).body(Body::wrap_stream(pieces))
             }
         }
     }
 }
 
-struct Reading {
+struct FileRangeReader {
     path: PathBuf,
     file: Option<File>,
     at: u64,
@@ -64,8 +69,8 @@ struct Reading {
     sent: Arc<AtomicU64>,
 }
 
-impl Reading {
-    async fn next(mut self) -> std::io::Result<Option<(Bytes, Reading)>> {
+impl FileRangeReader {
+    async fn next(mut self) -> std::io::Result<Option<(Bytes, FileRangeReader)>> {
         if self.left == 0 {
             return Ok(None);
         }
@@ -77,7 +82,7 @@ impl Reading {
                 file
             }
         };
-        let mut piece = vec![0; self.left.min(PIECE_BYTES) as usize];
+        let mut piece = vec![0; self.left.min(READ_CHUNK_BYTES) as usize];
         file.read_exact(&mut piece).await?;
         self.file = Some(file);
         self.left -= piece.len() as u64;

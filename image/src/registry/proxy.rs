@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use reqwest::Url;
 
-use super::redirect::address_in;
+use super::redirect::ip_literal;
 
 /// The proxy settings of this process.
 #[derive(Debug, Clone)]
@@ -19,7 +19,7 @@ pub(super) struct Proxies {
 impl Proxies {
     /// The error names the variable.
     #[allow(clippy::disallowed_methods, reason = "proxies belong to the process, not to the user of a request")]
-    pub(super) fn of_process() -> Result<Self, String> {
+    pub(super) fn from_env() -> Result<Self, String> {
         Self::parse(|name| std::env::var(name).ok())
     }
 
@@ -43,8 +43,8 @@ impl Proxies {
 
     /// The proxy for a request; `None` for a direct connection.
     pub(super) fn choose(&self, url: &Url) -> Option<Url> {
-        let is_loopback = url.host_str() == Some("localhost") || address_in(url).is_some_and(|it| it.is_loopback());
-        if is_loopback || self.exceptions.iter().any(|exception| covers(exception, url)) {
+        let is_loopback = url.host_str() == Some("localhost") || ip_literal(url).is_some_and(|it| it.is_loopback());
+        if is_loopback || self.exceptions.iter().any(|exception| no_proxy_matches(exception, url)) {
             return None;
         }
         if url.scheme() == "https" { self.https.clone() } else { self.http.clone() }
@@ -52,12 +52,12 @@ impl Proxies {
 }
 
 /// Whether an entry of `NO_PROXY` applies to a request.
-fn covers(exception: &str, url: &Url) -> bool {
+fn no_proxy_matches(exception: &str, url: &Url) -> bool {
     if exception == "*" {
         return true;
     }
     if let Ok(subnet) = exception.parse::<IpNet>() {
-        return address_in(url).is_some_and(|address| subnet.contains(&address));
+        return ip_literal(url).is_some_and(|address| subnet.contains(&address));
     }
     let (host, port) = match exception.rsplit_once(':') {
         Some((host, port)) if exception.parse::<IpAddr>().is_err() && !port.ends_with(']') => (host, Some(port)),
@@ -67,7 +67,7 @@ fn covers(exception: &str, url: &Url) -> bool {
         return false;
     }
     if let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
-        return address_in(url) == Some(address);
+        return ip_literal(url) == Some(address);
     }
     // `a.io` covers itself and its subdomains, `.a.io` and `*.a.io` only the subdomains.
     let domain = host.strip_prefix('*').filter(|rest| rest.starts_with('.')).unwrap_or(host);

@@ -14,18 +14,18 @@ pub(super) fn check_redirect(from: &Url, to: &Url, is_verified: bool) -> Result<
         (_, "http" | "https") => {}
         _ => return Err("it is not an http or https URL"),
     }
-    check_place(from, to)
+    check_target_url(from, to)
 }
 
 /// Checks that `from` may refer the client to `to`, by a redirect or as its token server.
-pub(super) fn check_place(from: &Url, to: &Url) -> Result<(), &'static str> {
+pub(super) fn check_target_url(from: &Url, to: &Url) -> Result<(), &'static str> {
     if !to.username().is_empty() || to.password().is_some() {
         return Err("it contains credentials");
     }
     if to.host_str() == from.host_str() {
         return Ok(());
     }
-    if address_in(to).is_some_and(resolver::is_of_the_cloud) {
+    if ip_literal(to).is_some_and(resolver::is_cloud_metadata) {
         return Err("it is an address of this machine's cloud");
     }
     if is_internal(to) && !is_internal(from) {
@@ -35,14 +35,14 @@ pub(super) fn check_place(from: &Url, to: &Url) -> Result<(), &'static str> {
 }
 
 /// The URL's host, if it is an IP literal.
-pub(super) fn address_in(url: &Url) -> Option<IpAddr> {
+pub(super) fn ip_literal(url: &Url) -> Option<IpAddr> {
     url.host_str()?.trim_start_matches('[').trim_end_matches(']').parse().ok()
 }
 
 /// Whether the URL's host is literally an internal address. The resolver checks what DNS names resolve to.
 fn is_internal(url: &Url) -> bool {
     let Some(host) = url.host_str() else { return true };
-    match address_in(url) {
+    match ip_literal(url) {
         Some(address) => resolver::is_internal(address),
         None => host == "localhost" || host.ends_with(".localhost"),
     }

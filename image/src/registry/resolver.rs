@@ -32,12 +32,12 @@ const DATAGRAM_BYTES_MAX: usize = 4096;
 pub struct Resolver {
     hosts: PathBuf,
     configuration: PathBuf,
-    reach: Reach,
+    reach: AddressScope,
 }
 
 /// Which addresses a name may resolve to, depending on where the name came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reach {
+pub(super) enum AddressScope {
     /// From the user: any address.
     Anywhere,
     /// From a server on this host: any address except cloud metadata services.
@@ -46,30 +46,30 @@ pub(super) enum Reach {
     Outside,
 }
 
-impl Reach {
+impl AddressScope {
     /// The scope for names in a response from this peer address. The other addresses of the sender's name prove
     /// nothing: the sender's own name server supplies them and can change them on each query (DNS rebinding).
-    pub(super) fn of_answer_from(address: Option<SocketAddr>) -> Reach {
+    pub(super) fn for_response_from(address: Option<SocketAddr>) -> AddressScope {
         match address.map(|address| address.ip()) {
             // The user chose this address, and the server may refer to itself.
-            Some(address) if is_of_the_cloud(address) => Reach::Anywhere,
-            Some(address) if is_internal(address) => Reach::Machine,
-            _ => Reach::Outside,
+            Some(address) if is_cloud_metadata(address) => AddressScope::Anywhere,
+            Some(address) if is_internal(address) => AddressScope::Machine,
+            _ => AddressScope::Outside,
         }
     }
 
     fn includes(self, address: IpAddr) -> bool {
         match self {
-            Reach::Anywhere => true,
-            Reach::Machine => !is_of_the_cloud(address),
-            Reach::Outside => !is_internal(address),
+            AddressScope::Anywhere => true,
+            AddressScope::Machine => !is_cloud_metadata(address),
+            AddressScope::Outside => !is_internal(address),
         }
     }
 }
 
 impl Default for Resolver {
     fn default() -> Resolver {
-        Resolver::within(Reach::Anywhere)
+        Resolver::with_scope(AddressScope::Anywhere)
     }
 }
 
@@ -101,7 +101,7 @@ pub async fn addresses_of(name: &str) -> Result<Vec<IpAddr>, String> {
 ///
 /// # Errors
 /// As [`addresses_of`].
-pub fn addresses_of_now(name: &str) -> Result<Vec<IpAddr>, String> {
+pub fn resolve_blocking(name: &str) -> Result<Vec<IpAddr>, String> {
     let look_up = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.map_err(|error| error.to_string())?.block_on(addresses_of(name))
@@ -110,17 +110,23 @@ pub fn addresses_of_now(name: &str) -> Result<Vec<IpAddr>, String> {
     done.unwrap_or_else(|| Err(format!("cannot resolve {name}")))
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `resolve_blocking`")]
+pub fn addresses_of_now(name: &str) -> Result<Vec<IpAddr>, String> {
+    resolve_blocking(name)
+}
+
 type LookupError = Box<dyn StdError + Send + Sync>;
 
 /// Whether an address is loopback, unspecified, link-local or a cloud metadata address.
 pub(super) fn is_internal(address: IpAddr) -> bool {
     let address = address.to_canonical();
-    address.is_loopback() || address.is_unspecified() || is_of_the_cloud(address)
+    address.is_loopback() || address.is_unspecified() || is_cloud_metadata(address)
 }
 
 /// Whether an address may be a cloud metadata service: link-local addresses, and the non-link-local ones of Amazon
 /// (IPv6), Alibaba, Azure and Oracle.
-pub(super) fn is_of_the_cloud(address: IpAddr) -> bool {
+pub(super) fn is_cloud_metadata(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(address) => {
             address.is_link_local()
@@ -134,7 +140,7 @@ pub(super) fn is_of_the_cloud(address: IpAddr) -> bool {
 
 impl Resolver {
     /// A resolver that returns only addresses within `reach`.
-    pub(super) fn within(reach: Reach) -> Resolver {
+    pub(super) fn with_scope(reach: AddressScope) -> Resolver {
         Resolver { hosts: "/etc/hosts".into(), configuration: "/etc/resolv.conf".into(), reach }
     }
 
@@ -156,7 +162,7 @@ impl Resolver {
         let servers = configuration.socket_addresses();
         let mut last: LookupError = format!("no such host: {name}").into();
         for candidate in configuration.candidates(name) {
-            match ask(&servers, &candidate).await {
+            match query_a_and_aaaa(&servers, &candidate).await {
                 Ok(addresses) if !addresses.is_empty() => return Ok(addresses),
                 Ok(_) => {}
                 Err(error) => last = format!("cannot resolve {name}: {error}").into(),
@@ -179,11 +185,11 @@ fn addresses_in_hosts(hosts: &str, name: &str) -> Vec<IpAddr> {
 }
 
 /// Queries all addresses of a name, IPv4 first. An empty result is not an error.
-async fn ask(servers: &[SocketAddr], name: &str) -> io::Result<Vec<IpAddr>> {
+async fn query_a_and_aaaa(servers: &[SocketAddr], name: &str) -> io::Result<Vec<IpAddr>> {
     let (four, six) = (pin!(query(servers, name, RecordType::A)), pin!(query(servers, name, RecordType::AAAA)));
     let (four, six) = match select(four, six).await {
         Either::Left((four, six)) => {
-            let six = second_answer(&four, six).await;
+            let six = await_aaaa_response(&four, six).await;
             (four, six)
         }
         Either::Right((six, four)) => (four.await, six),
@@ -195,7 +201,7 @@ async fn ask(servers: &[SocketAddr], name: &str) -> io::Result<Vec<IpAddr>> {
 }
 
 /// Some name servers drop AAAA queries, so IPv4 addresses wait only briefly for that answer.
-async fn second_answer(
+async fn await_aaaa_response(
     first: &io::Result<Vec<IpAddr>>,
     second: impl Future<Output = io::Result<Vec<IpAddr>>>,
 ) -> io::Result<Vec<IpAddr>> {
@@ -224,10 +230,10 @@ async fn query_server(server: SocketAddr, name: &str, kind: RecordType) -> io::R
     message.metadata.recursion_desired = true;
     message.add_query(query.clone());
     let request = message.to_vec().map_err(io::Error::other)?;
-    let answer = over_udp(server, &request, message.metadata.id, &query).await?;
+    let answer = exchange_udp(server, &request, message.metadata.id, &query).await?;
     let answer = if answer.metadata.truncation {
-        let answer = with_deadline(over_tcp(server, &request)).await?;
-        check(&answer, message.metadata.id, &query)?;
+        let answer = with_deadline(exchange_tcp(server, &request)).await?;
+        check_matches_query(&answer, message.metadata.id, &query)?;
         answer
     } else {
         answer
@@ -253,7 +259,7 @@ async fn with_deadline<T>(work: impl Future<Output = io::Result<T>>) -> io::Resu
     timeout(ANSWER_TIMEOUT, work).await.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "no answer")))
 }
 
-async fn over_udp(server: SocketAddr, request: &[u8], id: u16, query: &Query) -> io::Result<Message> {
+async fn exchange_udp(server: SocketAddr, request: &[u8], id: u16, query: &Query) -> io::Result<Message> {
     let local: SocketAddr = match server {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
@@ -268,7 +274,7 @@ async fn over_udp(server: SocketAddr, request: &[u8], id: u16, query: &Query) ->
             let length = socket.recv(&mut buffer).await?;
             // A response that does not match the query may be forged: keep waiting for the real one.
             if let Ok(answer) = Message::from_vec(&buffer[..length])
-                && check(&answer, id, query).is_ok()
+                && check_matches_query(&answer, id, query).is_ok()
             {
                 return Ok(answer);
             }
@@ -277,7 +283,7 @@ async fn over_udp(server: SocketAddr, request: &[u8], id: u16, query: &Query) ->
     .await
 }
 
-async fn over_tcp(server: SocketAddr, request: &[u8]) -> io::Result<Message> {
+async fn exchange_tcp(server: SocketAddr, request: &[u8]) -> io::Result<Message> {
     let mut stream = TcpStream::connect(server).await?;
     let length = u16::try_from(request.len()).map_err(io::Error::other)?;
     stream.write_all(&length.to_be_bytes()).await?;
@@ -287,7 +293,7 @@ async fn over_tcp(server: SocketAddr, request: &[u8]) -> io::Result<Message> {
     Message::from_vec(&answer).map_err(io::Error::other)
 }
 
-fn check(answer: &Message, id: u16, query: &Query) -> io::Result<()> {
+fn check_matches_query(answer: &Message, id: u16, query: &Query) -> io::Result<()> {
     let asked = answer.queries.first().is_some_and(|asked| asked == query);
     if answer.metadata.id == id && asked {
         Ok(())
@@ -319,7 +325,7 @@ mod tests {
     #[tokio::test]
     async fn localhost_needs_no_files() {
         let nowhere = || PathBuf::from("/nonexistent");
-        let resolver = Resolver { hosts: nowhere(), configuration: nowhere(), reach: Reach::Anywhere };
+        let resolver = Resolver { hosts: nowhere(), configuration: nowhere(), reach: AddressScope::Anywhere };
         assert_eq!(resolver.lookup("localhost").await.unwrap().len(), 2);
         assert_eq!(resolver.lookup("10.0.0.1").await.unwrap(), ["10.0.0.1".parse::<IpAddr>().unwrap()]);
     }
@@ -330,7 +336,7 @@ mod tests {
         let hosts = "169.254.169.254 cloud\n127.0.0.1 both self\n::ffff:127.0.0.1 mapped\n10.1.2.3 both mirror\n";
         fs::write(file.path(), hosts).unwrap();
         let mut resolver =
-            Resolver { hosts: file.path().into(), configuration: "/nonexistent".into(), reach: Reach::Outside };
+            Resolver { hosts: file.path().into(), configuration: "/nonexistent".into(), reach: AddressScope::Outside };
         let ask = async |resolver: &Resolver, name: &str| {
             let found = resolver.resolve(name.parse().unwrap()).await;
             found.map(|addresses| addresses.map(|address| address.ip()).collect::<Vec<_>>())
@@ -342,10 +348,10 @@ mod tests {
         assert_eq!(ask(&resolver, "both").await.unwrap(), outside);
         assert_eq!(ask(&resolver, "mirror").await.unwrap(), outside);
         let own = [IpAddr::from([127, 0, 0, 1])];
-        resolver.reach = Reach::Machine;
+        resolver.reach = AddressScope::Machine;
         assert_eq!(ask(&resolver, "self").await.unwrap(), own);
         assert!(ask(&resolver, "cloud").await.is_err());
-        resolver.reach = Reach::Anywhere;
+        resolver.reach = AddressScope::Anywhere;
         assert_eq!(ask(&resolver, "self").await.unwrap(), own);
         assert_eq!(ask(&resolver, "cloud").await.unwrap(), [IpAddr::from([169, 254, 169, 254])]);
     }
@@ -353,15 +359,15 @@ mod tests {
     #[test]
     fn who_answers_decides_where_one_is_sent() {
         for (address, reach) in [
-            ("192.0.2.1:443", Reach::Outside),
-            ("10.0.0.1:5000", Reach::Outside),
-            ("127.0.0.1:5000", Reach::Machine),
-            ("[::1]:5000", Reach::Machine),
-            ("169.254.1.1:5000", Reach::Anywhere),
+            ("192.0.2.1:443", AddressScope::Outside),
+            ("10.0.0.1:5000", AddressScope::Outside),
+            ("127.0.0.1:5000", AddressScope::Machine),
+            ("[::1]:5000", AddressScope::Machine),
+            ("169.254.1.1:5000", AddressScope::Anywhere),
         ] {
-            assert_eq!(Reach::of_answer_from(Some(address.parse().unwrap())), reach, "{address}");
+            assert_eq!(AddressScope::for_response_from(Some(address.parse().unwrap())), reach, "{address}");
         }
-        assert_eq!(Reach::of_answer_from(None), Reach::Outside);
+        assert_eq!(AddressScope::for_response_from(None), AddressScope::Outside);
     }
 
     /// A name server that answers A with one address, preceded by a forgery; over UDP always truncated.
@@ -411,13 +417,16 @@ mod tests {
             }
         };
         let server = tokio::spawn(serve(udp, tcp));
-        assert_eq!(ask(&[address], "mirror.local.").await.unwrap(), ["10.9.8.7".parse::<IpAddr>().unwrap()]);
+        assert_eq!(
+            query_a_and_aaaa(&[address], "mirror.local.").await.unwrap(),
+            ["10.9.8.7".parse::<IpAddr>().unwrap()]
+        );
         server.abort();
     }
 
     #[tokio::test]
     async fn a_server_that_refuses_is_named() {
-        let error = ask(&["127.0.0.1:1".parse().unwrap()], "mirror.local.").await.unwrap_err().to_string();
+        let error = query_a_and_aaaa(&["127.0.0.1:1".parse().unwrap()], "mirror.local.").await.unwrap_err().to_string();
         assert!(error.starts_with("name server 127.0.0.1: "), "{error}");
     }
 }

@@ -11,7 +11,7 @@ const RESULTS_BYTES_MAX: usize = 4 << 20;
 /// A repository that was found.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub struct Found {
+pub struct SearchResult {
     /// Its name within the registry.
     pub name: String,
     /// The owner's description.
@@ -24,15 +24,19 @@ pub struct Found {
     pub is_automated: bool,
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `SearchResult`")]
+pub type Found = SearchResult;
+
 #[derive(Deserialize)]
-struct Results {
+struct SearchResponse {
     #[serde(default)]
-    results: Vec<Found>,
+    results: Vec<SearchResult>,
 }
 
 impl Repository {
     /// Searches for repositories that match `words`, in the registry's ranking order.
-    pub(crate) async fn search(&self, words: &str, limit: u32) -> Result<Vec<Found>, RegistryError> {
+    pub(crate) async fn search(&self, words: &str, limit: u32) -> Result<Vec<SearchResult>, RegistryError> {
         let path = |transport: &Transport| {
             // URLs are relative to `/v2/`; search is under `/v1/`.
             let mut url = transport.url("../v1/search").ok();
@@ -41,10 +45,10 @@ impl Repository {
             });
             format!("../v1/search?{}", url.as_ref().and_then(reqwest::Url::query).unwrap_or_default())
         };
-        let (transport, response) = self.ask(Method::GET, path, &HeaderMap::new(), None).await?;
-        let body = transport.body(response, "search result", RESULTS_BYTES_MAX).await?;
+        let (transport, response) = self.request_with_failover(Method::GET, path, &HeaderMap::new(), None).await?;
+        let body = transport.read_body(response, "search result", RESULTS_BYTES_MAX).await?;
         let broken =
             |error: serde_json::Error| RegistryError::Broken { host: transport.host(), reason: error.to_string() };
-        Ok(serde_json::from_slice::<Results>(&body).map_err(broken)?.results)
+        Ok(serde_json::from_slice::<SearchResponse>(&body).map_err(broken)?.results)
     }
 }

@@ -41,7 +41,7 @@ pub fn tls_client(
     identity: Option<(&Path, &Path)>,
     verify: bool,
 ) -> Result<ClientConfig, String> {
-    configure(verifier(None, authorities, verify)?, identity)
+    build_client_config(build_verifier(None, authorities, verify)?, identity)
 }
 
 /// TLS configurations for one host and for the hosts it refers to.
@@ -55,17 +55,17 @@ pub(super) struct HostTls {
 /// The TLS configuration for one host. The error names the file at fault.
 pub(super) fn for_host(host: &str, settings: &RegistrySettings, verify: bool) -> Result<HostTls, String> {
     let own: Vec<PathBuf> = settings.certificate_directories.iter().map(|directory| directory.join(host)).collect();
-    let authorities: Vec<PathBuf> = own.iter().flat_map(|directory| files_ending(directory, "crt")).collect();
-    let certificate = own.iter().flat_map(|directory| files_ending(directory, "cert")).next();
+    let authorities: Vec<PathBuf> = own.iter().flat_map(|directory| files_with_extension(directory, "crt")).collect();
+    let certificate = own.iter().flat_map(|directory| files_with_extension(directory, "cert")).next();
     let key = certificate.as_ref().map(|path| path.with_extension("key"));
-    let verifier = verifier(settings.certificate_bundle.as_deref(), &authorities, verify)?;
-    let others = certificate.is_some().then(|| configure(Arc::clone(&verifier), None)).transpose()?;
-    Ok(HostTls { own: configure(verifier, certificate.as_deref().zip(key.as_deref()))?, others })
+    let verifier = build_verifier(settings.certificate_bundle.as_deref(), &authorities, verify)?;
+    let others = certificate.is_some().then(|| build_client_config(Arc::clone(&verifier), None)).transpose()?;
+    Ok(HostTls { own: build_client_config(verifier, certificate.as_deref().zip(key.as_deref()))?, others })
 }
 
 /// Builds the server certificate verifier; without `verify` it accepts any server. Per-host CAs are read and an
 /// explicitly configured bundle is opened immediately, so that errors in them reach the user.
-fn verifier(
+fn build_verifier(
     bundle: Option<&Path>,
     authorities: &[PathBuf],
     verify: bool,
@@ -79,23 +79,23 @@ fn verifier(
     }
     let mut own = Vec::new();
     for path in authorities {
-        for certificate in certificates(path)? {
+        for certificate in read_certificates(path)? {
             RootCertStore::empty().add(certificate.clone()).map_err(|error| format!("{}: {error}", path.display()))?;
             own.push(certificate);
         }
     }
     let bundle = bundle.map(Path::to_owned);
-    Ok(Arc::new(System { signatures, bundle, own, bundled: OnceLock::new(), scattered: OnceLock::new() }))
+    Ok(Arc::new(SystemVerifier { signatures, bundle, own, bundled: OnceLock::new(), scattered: OnceLock::new() }))
 }
 
 /// Trusted certificates.
 #[derive(Debug)]
-struct Trust {
+struct TrustStore {
     certificates: Vec<CertificateDer<'static>>,
     verifier: Arc<WebPkiServerVerifier>,
 }
 
-impl Trust {
+impl TrustStore {
     fn new(certificates: Vec<CertificateDer<'static>>, with_built_in: bool) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
         // Bundles contain old certificates that cannot be parsed.
@@ -131,7 +131,7 @@ impl Trust {
 /// Loads the system's CAs lazily, when the first server presents a certificate: there are over a hundred, and most
 /// endpoints are never contacted.
 #[derive(Debug)]
-struct System {
+struct SystemVerifier {
     /// Checks that the server has the key of its certificate.
     signatures: AnyServer,
     /// Replaces the system's bundle and directories.
@@ -139,31 +139,31 @@ struct System {
     /// The authorities of this host.
     own: Vec<CertificateDer<'static>>,
     /// Those and the bundle.
-    bundled: OnceLock<Result<Trust, String>>,
+    bundled: OnceLock<Result<TrustStore, String>>,
     /// The certificate directories, which are read only if `bundled` refuses a server.
-    scattered: OnceLock<Option<Trust>>,
+    scattered: OnceLock<Option<TrustStore>>,
 }
 
-impl System {
-    fn read_bundle(&self) -> Result<Trust, String> {
+impl SystemVerifier {
+    fn read_bundle(&self) -> Result<TrustStore, String> {
         let bundle = self.bundle.clone().or_else(|| BUNDLES.iter().map(PathBuf::from).find(|path| path.exists()));
-        let bundled = bundle.map(|path| certificates(&path)).transpose()?.unwrap_or_default();
+        let bundled = bundle.map(|path| read_certificates(&path)).transpose()?.unwrap_or_default();
         let with_built_in = bundled.is_empty();
-        Trust::new([bundled, self.own.clone()].concat(), with_built_in)
+        TrustStore::new([bundled, self.own.clone()].concat(), with_built_in)
     }
 
     #[allow(clippy::disallowed_methods, reason = "TLS libraries take this variable from the process")]
-    fn read_directories(&self) -> Option<Trust> {
+    fn read_directories(&self) -> Option<TrustStore> {
         let named = std::env::var_os("SSL_CERT_DIR").filter(|value| !value.is_empty());
         let directories = named.or_else(|| self.bundle.is_none().then(|| DIRECTORIES.into()))?;
         let entries =
             std::env::split_paths(&directories).filter_map(|path| fs::read_dir(path).ok()).flatten().flatten();
         let files = entries.map(|entry| entry.path()).filter(|path| path.is_file());
-        Trust::new(files.filter_map(|path| certificates(&path).ok()).flatten().collect(), false).ok()
+        TrustStore::new(files.filter_map(|path| read_certificates(&path).ok()).flatten().collect(), false).ok()
     }
 }
 
-impl ServerCertVerifier for System {
+impl ServerCertVerifier for SystemVerifier {
     fn verify_server_cert(
         &self,
         own: &CertificateDer<'_>,
@@ -203,7 +203,10 @@ impl ServerCertVerifier for System {
     }
 }
 
-fn configure(verifier: Arc<dyn ServerCertVerifier>, identity: Option<(&Path, &Path)>) -> Result<ClientConfig, String> {
+fn build_client_config(
+    verifier: Arc<dyn ServerCertVerifier>,
+    identity: Option<(&Path, &Path)>,
+) -> Result<ClientConfig, String> {
     let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
@@ -211,16 +214,16 @@ fn configure(verifier: Arc<dyn ServerCertVerifier>, identity: Option<(&Path, &Pa
         .with_custom_certificate_verifier(verifier);
     let Some((certificate, key)) = identity else { return Ok(builder.with_no_client_auth()) };
     let private = PrivateKeyDer::from_pem_file(key).map_err(|error| format!("{}: {error}", key.display()))?;
-    builder.with_client_auth_cert(certificates(certificate)?, private).map_err(|error| error.to_string())
+    builder.with_client_auth_cert(read_certificates(certificate)?, private).map_err(|error| error.to_string())
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
     read.map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// The files in a directory with this extension, sorted by name; empty if it cannot be read.
-pub(crate) fn files_ending(directory: &Path, extension: &str) -> Vec<PathBuf> {
+pub(crate) fn files_with_extension(directory: &Path, extension: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     paths.retain(|path| path.extension().is_some_and(|found| found == extension));
@@ -260,7 +263,7 @@ mod tests {
         fs::write(file.path(), certificate.pem()).unwrap();
         let accepts = |authorities: &[PathBuf], name: &'static str, seconds| {
             let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds));
-            let verifier = verifier(None, authorities, true).unwrap();
+            let verifier = build_verifier(None, authorities, true).unwrap();
             verifier.verify_server_cert(certificate.der(), &[], &name.try_into().unwrap(), &[], now).is_ok()
         };
         let (trusted, in_2001) = ([file.path().to_owned()], 1_000_000_000);
@@ -286,9 +289,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("bundle.pem");
         let name = path.to_str().unwrap();
-        assert!(verifier(Some(&path), &[], true).unwrap_err().starts_with(name));
+        assert!(build_verifier(Some(&path), &[], true).unwrap_err().starts_with(name));
         fs::write(&path, "-----BEGIN CERTIFICATE-----\n").unwrap();
-        let (server, lazy) = (ServerName::try_from("a.io").unwrap(), verifier(Some(&path), &[], true).unwrap());
+        let (server, lazy) = (ServerName::try_from("a.io").unwrap(), build_verifier(Some(&path), &[], true).unwrap());
         let now = UnixTime::since_unix_epoch(std::time::Duration::ZERO);
         let refused = lazy.verify_server_cert(&CertificateDer::from(vec![0]), &[], &server, &[], now).unwrap_err();
         assert!(refused.to_string().contains(name), "{refused}");

@@ -17,12 +17,12 @@ use serde::Deserialize;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
-use self::authentication::{Session, bearer};
-use super::error::{CONNECTING, RegistryError, may_pass};
-use super::outgoing::Outgoing;
+use self::authentication::{Session, bearer_header};
+use super::error::{CONNECTING, RegistryError, is_retryable_status};
+use super::outgoing::RequestBody;
 use super::proxy::Proxies;
 use super::redirect::check_redirect;
-use super::resolver::{Reach, Resolver};
+use super::resolver::{AddressScope, Resolver};
 use super::settings::{Credentials, RegistrySettings, Timeouts};
 use super::tls;
 use crate::digest::Digest;
@@ -34,7 +34,7 @@ const REDIRECTS_MAX: usize = 10;
 const ERROR_BYTES_MAX: usize = 64 << 10;
 const DETAIL_CHARACTERS_MAX: usize = 300;
 /// Multiplier of the response timeout for requests with a body: the registry needs time to process an uploaded blob.
-const UPLOAD_PATIENCE: u32 = 8;
+const UPLOAD_TIMEOUT_FACTOR: u32 = 8;
 /// The timeout for the headers of a manifest or blob, as a multiple of the stall timeout: five minutes by default. Some pull-through
 /// caches send nothing until they have the whole object.
 const CONTENT_TIMEOUT_FACTOR: u32 = 20;
@@ -65,14 +65,14 @@ struct Clients {
 
 /// A request URL and the addresses its host name may resolve to.
 #[derive(Debug, Clone)]
-pub(crate) struct Place {
+pub(crate) struct ScopedUrl {
     pub(super) url: Url,
-    reach: Reach,
+    reach: AddressScope,
 }
 
 /// The distribution specification's error document.
 #[derive(Deserialize)]
-struct Errors {
+struct ErrorDocument {
     errors: Vec<ErrorEntry>,
 }
 
@@ -86,7 +86,7 @@ struct ErrorEntry {
 
 /// An error response: the status and the registry's message.
 #[derive(Debug)]
-pub(super) struct Refusal {
+pub(super) struct ErrorResponse {
     pub(super) status: u16,
     /// The first code, such as `MANIFEST_UNKNOWN`.
     pub(super) code: String,
@@ -97,15 +97,15 @@ pub(super) struct Refusal {
 
 /// Measures the throughput of a response body, counting only the time spent waiting for it.
 #[derive(Debug, Default)]
-pub(crate) struct Pace {
+pub(crate) struct Throughput {
     waited: Duration,
     bytes: u64,
 }
 
 /// The outcome of a request that got a response.
-pub(super) enum Answer {
+pub(super) enum RequestOutcome {
     Good(Response),
-    Refused(Refusal),
+    Refused(ErrorResponse),
 }
 
 impl Transport {
@@ -118,12 +118,12 @@ impl Transport {
         let authority = endpoint.host.split('/').next().unwrap_or_default();
         let verify = endpoint.scheme != Scheme::HttpsUnverified;
         let tls = tls::for_host(authority, settings, verify).map_err(failed)?;
-        let proxies = Proxies::of_process().map_err(failed)?;
+        let proxies = Proxies::from_env().map_err(failed)?;
         let clients = |tls| Clients::new(tls, &proxies, settings).map_err(|error| failed(error.to_string()));
         let own = clients(tls.own)?;
         let others = tls.others.map_or_else(|| Ok(own.clone()), clients)?;
         let header =
-            credentials.as_ref().and_then(|credentials| credentials.registry_token.as_deref()).and_then(bearer);
+            credentials.as_ref().and_then(|credentials| credentials.registry_token.as_deref()).and_then(bearer_header);
         let repository = (!endpoint.repository.is_empty()).then(|| format!("repository:{}:pull", endpoint.repository));
         let scopes = repository.into_iter().collect();
         let session = Mutex::new(Session { header, ..Session::default() });
@@ -132,12 +132,12 @@ impl Transport {
     }
 
     /// Requests no repository scope: the registry's challenge specifies what a login needs.
-    pub(super) fn for_login(&mut self) {
+    pub(super) fn use_login_scopes(&mut self) {
         self.scopes.clear();
     }
 
     /// Requests push scope, and pull scope for the repositories that blobs are mounted from.
-    pub(super) fn for_push(&mut self, readable: &[String]) {
+    pub(super) fn use_push_scopes(&mut self, readable: &[String]) {
         self.scopes = vec![format!("repository:{}:pull,push", self.endpoint.repository)];
         self.scopes.extend(readable.iter().map(|repository| format!("repository:{repository}:pull")));
     }
@@ -147,7 +147,7 @@ impl Transport {
     }
 
     /// Whether traffic could be intercepted: plain HTTP or unverified TLS.
-    fn is_plain(&self) -> bool {
+    fn is_insecure(&self) -> bool {
         self.endpoint.scheme != Scheme::Https
     }
 
@@ -167,15 +167,15 @@ impl Transport {
         method: Method,
         path: &str,
         headers: &HeaderMap,
-    ) -> Result<Answer, RegistryError> {
+    ) -> Result<RequestOutcome, RegistryError> {
         self.request_with(method, &self.url(path)?, headers, None).await
     }
 
     /// GETs a URL of this endpoint that is outside the registry API.
     pub(crate) async fn get(&self, url: &Url) -> Result<Response, RegistryError> {
         match self.request_with(Method::GET, url, &HeaderMap::new(), None).await? {
-            Answer::Good(response) => Ok(response),
-            Answer::Refused(refusal) => Err(self.refused(refusal)),
+            RequestOutcome::Good(response) => Ok(response),
+            RequestOutcome::Refused(refusal) => Err(self.status_error(refusal)),
         }
     }
 
@@ -185,24 +185,28 @@ impl Transport {
         method: Method,
         url: &Url,
         headers: &HeaderMap,
-        body: Option<&Outgoing>,
-    ) -> Result<Answer, RegistryError> {
-        let place = Place { url: url.clone(), reach: Reach::Anywhere };
+        body: Option<&RequestBody>,
+    ) -> Result<RequestOutcome, RegistryError> {
+        let place = ScopedUrl { url: url.clone(), reach: AddressScope::Anywhere };
         let mut attempt = 0;
         loop {
             attempt += 1;
-            let result = self.authorized(&method, &place, headers, body).await;
+            let result = self.send_authenticated(&method, &place, headers, body).await;
             let (error, wait) = match result {
-                Ok(Answer::Refused(refusal)) if may_pass(refusal.status) => (self.refused(refusal), None),
-                Err(Failure::Busy { seconds, refusal }) => (self.refused(refusal), Some(Duration::from_secs(seconds))),
-                Err(Failure::Error(error)) if error.is_retryable() => (error, None),
-                Err(Failure::Error(error)) => return Err(error),
+                Ok(RequestOutcome::Refused(refusal)) if is_retryable_status(refusal.status) => {
+                    (self.status_error(refusal), None)
+                }
+                Err(AttemptError::Busy { seconds, refusal }) => {
+                    (self.status_error(refusal), Some(Duration::from_secs(seconds)))
+                }
+                Err(AttemptError::Error(error)) if error.is_retryable() => (error, None),
+                Err(AttemptError::Error(error)) => return Err(error),
                 Ok(answer) => return Ok(answer),
             };
             let attempts = self.attempts_for(&error);
             let wait = wait.unwrap_or_else(|| self.timeouts.back_off(attempt));
             if wait > self.timeouts.retry_after_max {
-                return Err(self.too_long(error, wait));
+                return Err(self.rate_limit_error(error, wait));
             }
             if attempt >= attempts {
                 return Err(error);
@@ -217,41 +221,42 @@ impl Transport {
     pub(super) async fn request_once(
         &self,
         method: Method,
-        place: &Place,
+        place: &ScopedUrl,
         headers: &HeaderMap,
-        body: Option<&Outgoing>,
-    ) -> Result<Answer, RegistryError> {
-        match self.authorized(&method, place, headers, body).await {
+        body: Option<&RequestBody>,
+    ) -> Result<RequestOutcome, RegistryError> {
+        match self.send_authenticated(&method, place, headers, body).await {
             Ok(answer) => Ok(answer),
-            Err(Failure::Busy { refusal, .. }) => Err(self.refused(refusal)),
-            Err(Failure::Error(error)) => Err(error),
+            Err(AttemptError::Busy { refusal, .. }) => Err(self.status_error(refusal)),
+            Err(AttemptError::Error(error)) => Err(error),
         }
     }
 
     /// The response's `Location`. It may be on another host, subject to the redirect rules.
-    pub(super) fn location(&self, response: &Response) -> Result<Place, RegistryError> {
+    pub(super) fn location(&self, response: &Response) -> Result<ScopedUrl, RegistryError> {
         self.redirect_target(response, false)
     }
 
-    fn redirect_target(&self, response: &Response, is_verified: bool) -> Result<Place, RegistryError> {
+    fn redirect_target(&self, response: &Response, is_verified: bool) -> Result<ScopedUrl, RegistryError> {
         let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        let refused = |reason| RegistryError::Redirect { host: self.host(), location: shorten(location), reason };
+        let refused =
+            |reason| RegistryError::Redirect { host: self.host(), location: sanitize_detail(location), reason };
         if location.is_empty() {
             return Err(refused("the Location header is missing"));
         }
         let next = response.url().join(location).map_err(|_| refused("it is not a valid URL"))?;
         check_redirect(response.url(), &next, is_verified).map_err(refused)?;
-        Ok(Place { url: next, reach: Reach::of_answer_from(response.remote_addr()) })
+        Ok(ScopedUrl { url: next, reach: AddressScope::for_response_from(response.remote_addr()) })
     }
 
-    fn client(&self, place: &Place) -> &reqwest::Client {
+    fn client(&self, place: &ScopedUrl) -> &reqwest::Client {
         let home = self.url("").ok();
         let is_own = home.as_ref().and_then(Url::host_str) == place.url.host_str();
         let clients = if is_own { &self.own } else { &self.others };
         match place.reach {
-            Reach::Anywhere => &clients.anywhere,
-            Reach::Machine => &clients.machine,
-            Reach::Outside => &clients.outside,
+            AddressScope::Anywhere => &clients.anywhere,
+            AddressScope::Machine => &clients.machine,
+            AddressScope::Outside => &clients.outside,
         }
     }
 
@@ -278,7 +283,7 @@ impl Transport {
         }
     }
 
-    fn too_long(&self, error: RegistryError, wait: Duration) -> RegistryError {
+    fn rate_limit_error(&self, error: RegistryError, wait: Duration) -> RegistryError {
         match error {
             RegistryError::Status { host, detail, .. } => {
                 RegistryError::TooManyRequests { host, detail, seconds: wait.as_secs() }
@@ -288,19 +293,19 @@ impl Transport {
     }
 
     /// Converts an error response to a generic error, for callers without a more specific one.
-    pub(super) fn refused(&self, refusal: Refusal) -> RegistryError {
+    pub(super) fn status_error(&self, refusal: ErrorResponse) -> RegistryError {
         let detail = if refusal.detail.is_empty() { String::new() } else { format!(" ({})", refusal.detail) };
         RegistryError::Status { host: self.host(), request: refusal.request, status: refusal.status, detail }
     }
 
     /// Makes one attempt, authenticating if challenged.
-    async fn authorized(
+    async fn send_authenticated(
         &self,
         method: &Method,
-        place: &Place,
+        place: &ScopedUrl,
         headers: &HeaderMap,
-        body: Option<&Outgoing>,
-    ) -> Result<Answer, Failure> {
+        body: Option<&RequestBody>,
+    ) -> Result<RequestOutcome, AttemptError> {
         let home = self.url("")?;
         for round in 0.. {
             let (header, generation) = {
@@ -308,7 +313,7 @@ impl Transport {
                 (session.header.clone(), session.generation)
             };
             let header = header.filter(|_| place.url.origin() == home.origin());
-            let response = self.follow(method, place, headers, header, body).await?;
+            let response = self.send_following_redirects(method, place, headers, header, body).await?;
             let status = response.status().as_u16();
             // Ignore challenges from a redirect target: the credentials are not meant for it.
             let own = response.url().origin() == home.origin();
@@ -317,18 +322,18 @@ impl Transport {
             }
             let stated = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.trim().parse().ok());
             if status == 429 || (status == 503 && stated.is_some()) {
-                let refusal = self.refusal(method, &place.url, response).await;
+                let refusal = self.read_error_response(method, &place.url, response).await;
                 return Err(match stated {
-                    Some(seconds) => Failure::Busy { seconds, refusal },
-                    None => Failure::Error(self.refused(refusal)),
+                    Some(seconds) => AttemptError::Busy { seconds, refusal },
+                    None => AttemptError::Error(self.status_error(refusal)),
                 });
             }
             if (200..300).contains(&status) {
-                return Ok(Answer::Good(response));
+                return Ok(RequestOutcome::Good(response));
             }
-            return Ok(Answer::Refused(self.refusal(method, &place.url, response).await));
+            return Ok(RequestOutcome::Refused(self.read_error_response(method, &place.url, response).await));
         }
-        Err(Failure::Error(RegistryError::Challenge {
+        Err(AttemptError::Error(RegistryError::Challenge {
             host: self.host(),
             reason: "it still demands authentication after repeated attempts".into(),
         }))
@@ -336,13 +341,13 @@ impl Transport {
 
     /// Sends one request and follows redirects. After a change of host, port or scheme, credentials are dropped for all
     /// later hops.
-    async fn follow(
+    async fn send_following_redirects(
         &self,
         method: &Method,
-        place: &Place,
+        place: &ScopedUrl,
         headers: &HeaderMap,
         mut authorization: Option<HeaderValue>,
-        body: Option<&Outgoing>,
+        body: Option<&RequestBody>,
     ) -> Result<Response, RegistryError> {
         let mut place = place.clone();
         let (mut method, mut body) = (method.clone(), body);
@@ -376,7 +381,7 @@ impl Transport {
             }
             place = next;
         }
-        let location = shorten(place.url.as_str());
+        let location = sanitize_detail(place.url.as_str());
         Err(RegistryError::Redirect { host: self.host(), location, reason: "there are too many redirects" })
     }
 
@@ -384,12 +389,12 @@ impl Transport {
         &self,
         request: reqwest::RequestBuilder,
         waiting: &'static str,
-        body: Option<&Outgoing>,
+        body: Option<&RequestBody>,
     ) -> Result<Response, RegistryError> {
         // The client's own limit covers the connection alone.
         let mut limit = self.timeouts.stall.max(self.timeouts.connect);
         if body.is_some() {
-            limit = limit.saturating_mul(UPLOAD_PATIENCE);
+            limit = limit.saturating_mul(UPLOAD_TIMEOUT_FACTOR);
         }
         let mut answer = std::pin::pin!(request.send());
         let long = limit.max(self.timeouts.stall.saturating_mul(CONTENT_TIMEOUT_FACTOR));
@@ -398,7 +403,7 @@ impl Transport {
             limit = long;
         }
         loop {
-            let sent = body.map(Outgoing::sent);
+            let sent = body.map(RequestBody::bytes_sent);
             let result = tokio::select! {
                 result = timeout(limit, &mut answer) => result,
                 error = &mut hang, if waiting == CONTENT => return Err(error),
@@ -408,7 +413,7 @@ impl Transport {
                 Ok(Err(error)) if error.is_timeout() => Err(self.timed_out(CONNECTING, self.timeouts.connect)),
                 Ok(Err(error)) => Err(RegistryError::from_client(&self.endpoint.host, &error)),
                 // The upload is still making progress.
-                Err(_) if sent != body.map(Outgoing::sent) => continue,
+                Err(_) if sent != body.map(RequestBody::bytes_sent) => continue,
                 Err(_) => Err(self.timed_out(waiting, limit)),
             };
         }
@@ -430,10 +435,10 @@ impl Transport {
     }
 
     /// The next chunk of a body; `None` at its end. A body below the minimum rate times out like a stalled one.
-    pub(crate) async fn piece(
+    pub(crate) async fn next_chunk(
         &self,
         response: &mut Response,
-        pace: &mut Pace,
+        pace: &mut Throughput,
     ) -> Result<Option<bytes::Bytes>, RegistryError> {
         let (stall, began) = (self.timeouts.stall, Instant::now());
         let piece = match timeout(stall, response.chunk()).await {
@@ -450,7 +455,7 @@ impl Transport {
     }
 
     /// Reads a whole body of at most `bytes_max` bytes.
-    pub(super) async fn body(
+    pub(super) async fn read_body(
         &self,
         mut response: Response,
         what: &'static str,
@@ -460,8 +465,8 @@ impl Transport {
         if response.content_length().is_some_and(|length| length > bytes_max as u64) {
             return Err(too_large());
         }
-        let (mut body, mut pace) = (Vec::new(), Pace::default());
-        while let Some(piece) = self.piece(&mut response, &mut pace).await? {
+        let (mut body, mut pace) = (Vec::new(), Throughput::default());
+        while let Some(piece) = self.next_chunk(&mut response, &mut pace).await? {
             if body.len() + piece.len() > bytes_max {
                 return Err(too_large());
             }
@@ -470,20 +475,23 @@ impl Transport {
         Ok(body)
     }
 
-    async fn refusal(&self, method: &Method, url: &Url, response: Response) -> Refusal {
+    async fn read_error_response(&self, method: &Method, url: &Url, response: Response) -> ErrorResponse {
         let status = response.status();
         let request = format!("{method} {}", url.path());
-        let body = self.body(response, "error", ERROR_BYTES_MAX).await.unwrap_or_default();
-        let parsed = serde_json::from_slice::<Errors>(&body).ok();
+        let body = self.read_body(response, "error", ERROR_BYTES_MAX).await.unwrap_or_default();
+        let parsed = serde_json::from_slice::<ErrorDocument>(&body).ok();
         let (code, detail) = match parsed.and_then(|errors| errors.errors.into_iter().next()) {
             Some(entry) => {
                 let code = entry.code.to_lowercase().replace('_', " ");
                 let message = entry.message.filter(|message| !message.is_empty()).unwrap_or_else(|| code.clone());
-                (entry.code, shorten(&format!("{code}: {message}")))
+                (entry.code, sanitize_detail(&format!("{code}: {message}")))
             }
-            None => (String::new(), shorten(String::from_utf8_lossy(&body).lines().next().unwrap_or_default().trim())),
+            None => (
+                String::new(),
+                sanitize_detail(String::from_utf8_lossy(&body).lines().next().unwrap_or_default().trim()),
+            ),
         };
-        Refusal { status: status.as_u16(), code, detail, request }
+        ErrorResponse { status: status.as_u16(), code, detail, request }
     }
 }
 
@@ -494,31 +502,32 @@ impl Clients {
             reqwest::Client::builder()
                 .proxy(reqwest::Proxy::custom(move |url| proxies.choose(url)))
                 .tls_backend_preconfigured(tls.clone())
-                .dns_resolver(Resolver::within(reach))
+                .dns_resolver(Resolver::with_scope(reach))
                 .connect_timeout(settings.timeouts.connect)
                 .redirect(reqwest::redirect::Policy::none())
                 .referer(false)
                 .user_agent(concat!("skep/", env!("CARGO_PKG_VERSION")))
                 .build()
         };
-        let (anywhere, machine, outside) = (client(Reach::Anywhere)?, client(Reach::Machine)?, client(Reach::Outside)?);
+        let (anywhere, machine, outside) =
+            (client(AddressScope::Anywhere)?, client(AddressScope::Machine)?, client(AddressScope::Outside)?);
         Ok(Clients { anywhere, machine, outside })
     }
 }
 
 /// Why one attempt did not succeed.
-enum Failure {
+enum AttemptError {
     Error(RegistryError),
-    Busy { seconds: u64, refusal: Refusal },
+    Busy { seconds: u64, refusal: ErrorResponse },
 }
 
-impl From<RegistryError> for Failure {
-    fn from(error: RegistryError) -> Failure {
-        Failure::Error(error)
+impl From<RegistryError> for AttemptError {
+    fn from(error: RegistryError) -> AttemptError {
+        AttemptError::Error(error)
     }
 }
 
-fn shorten(text: &str) -> String {
+fn sanitize_detail(text: &str) -> String {
     let printable = text.chars().filter(|character| !character.is_control());
     printable.take(DETAIL_CHARACTERS_MAX).collect()
 }

@@ -11,20 +11,20 @@ use reqwest::Method;
 use reqwest::header::{CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, HeaderValue, LINK};
 use serde::Deserialize;
 
-use super::outgoing::Outgoing;
-use super::transport::{Answer, Place, Refusal, Transport};
+use super::outgoing::RequestBody;
+use super::transport::{ErrorResponse, RequestOutcome, ScopedUrl, Transport};
 use super::{DIGEST_HEADER, RegistryError, Repository, Target, blob_path};
 use crate::digest::Digest;
 use crate::manifest::Descriptor;
 
 /// The chunk size of a chunked upload, in bytes.
-const PART_BYTES: u64 = 32 << 20;
+const UPLOAD_CHUNK_BYTES: u64 = 32 << 20;
 /// All pages of a list of tags together, in bytes.
 const TAGS_BYTES_MAX: usize = 8 << 20;
 const TAG_PAGES_MAX: usize = 1000;
 
 /// The registry endpoint that responded and will receive the push.
-pub(crate) struct Receiver<'a> {
+pub(crate) struct PushTarget<'a> {
     repository: &'a Repository,
     transport: &'a Transport,
 }
@@ -34,7 +34,7 @@ pub(crate) enum Upload {
     /// The registry has taken the blob from another of its repositories.
     Mounted,
     /// The blob must be uploaded to this URL.
-    At(Place),
+    At(ScopedUrl),
 }
 
 #[derive(Deserialize)]
@@ -47,14 +47,14 @@ impl Repository {
     /// Configures the repository for pushing, without mirrors. Blobs may be mounted from the `readable` repositories.
     pub(crate) fn for_push(mut self, readable: &[String]) -> Repository {
         self.transports.retain(|transport| !transport.endpoint.is_mirror);
-        self.transports.iter_mut().for_each(|transport| transport.for_push(readable));
+        self.transports.iter_mut().for_each(|transport| transport.use_push_scopes(readable));
         self
     }
 
     /// Finds out by which scheme the registry answers.
-    pub(crate) async fn receiver(&self) -> Result<Receiver<'_>, RegistryError> {
-        match self.ask(Method::GET, |_| String::new(), &HeaderMap::new(), None).await {
-            Ok((transport, _)) => Ok(Receiver { repository: self, transport }),
+    pub(crate) async fn connect_for_push(&self) -> Result<PushTarget<'_>, RegistryError> {
+        match self.request_with_failover(Method::GET, |_| String::new(), &HeaderMap::new(), None).await {
+            Ok((transport, _)) => Ok(PushTarget { repository: self, transport }),
             Err(RegistryError::Denied { name, detail }) => Err(RegistryError::PushDenied { name, detail }),
             Err(error) => Err(error),
         }
@@ -69,10 +69,10 @@ impl Repository {
                 path.clone().unwrap_or_else(|| format!("{}/tags/list", transport.endpoint.repository))
             };
             let (transport, response) =
-                self.ask(Method::GET, of, &HeaderMap::new(), Some(Target::Tag("latest"))).await?;
+                self.request_with_failover(Method::GET, of, &HeaderMap::new(), Some(Target::Tag("latest"))).await?;
             let next = response.headers().get(LINK).and_then(|value| next_page(value.to_str().ok()?));
             let what = "list of tags";
-            let body = transport.body(response, what, TAGS_BYTES_MAX).await?;
+            let body = transport.read_body(response, what, TAGS_BYTES_MAX).await?;
             received += body.len();
             if received > TAGS_BYTES_MAX {
                 return Err(RegistryError::TooLarge { host: transport.host(), what, bytes_max: TAGS_BYTES_MAX as u64 });
@@ -96,69 +96,73 @@ fn next_page(link: &str) -> Option<String> {
     relation.contains("next").then(|| path.to_owned())
 }
 
-impl Receiver<'_> {
+impl PushTarget<'_> {
     pub(crate) async fn has_blob(&self, digest: &Digest) -> Result<bool, RegistryError> {
         let path = blob_path(self.transport, digest);
         match self.transport.request(Method::HEAD, &path, &HeaderMap::new()).await? {
-            Answer::Good(_) => Ok(true),
-            Answer::Refused(refusal) if refusal.status == 404 => Ok(false),
-            Answer::Refused(refusal) => Err(self.explain(refusal)),
+            RequestOutcome::Good(_) => Ok(true),
+            RequestOutcome::Refused(refusal) if refusal.status == 404 => Ok(false),
+            RequestOutcome::Refused(refusal) => Err(self.map_push_error(refusal)),
         }
     }
 
     /// Starts an upload. The registry may ignore the request for a cross-repository mount.
-    pub(crate) async fn begin(&self, mount: Option<(&Digest, &str)>) -> Result<Upload, RegistryError> {
+    pub(crate) async fn start_upload(&self, mount: Option<(&Digest, &str)>) -> Result<Upload, RegistryError> {
         let mut url = self.transport.url(&format!("{}/blobs/uploads/", self.transport.endpoint.repository))?;
         if let Some((digest, from)) = mount {
             url.query_pairs_mut().append_pair("mount", &digest.to_string()).append_pair("from", from);
         }
         let headers = HeaderMap::from_iter([(CONTENT_LENGTH, HeaderValue::from_static("0"))]);
         match self.transport.request_with(Method::POST, &url, &headers, None).await? {
-            Answer::Good(response) if mount.is_some() && response.status() == 201 => Ok(Upload::Mounted),
-            Answer::Good(response) => Ok(Upload::At(self.transport.location(&response)?)),
-            Answer::Refused(refusal) => Err(self.explain(refusal)),
+            RequestOutcome::Good(response) if mount.is_some() && response.status() == 201 => Ok(Upload::Mounted),
+            RequestOutcome::Good(response) => Ok(Upload::At(self.transport.location(&response)?)),
+            RequestOutcome::Refused(refusal) => Err(self.map_push_error(refusal)),
         }
     }
 
     /// Uploads a file to the URL of a started upload; `sent` tracks the bytes sent.
-    pub(crate) async fn send(
+    pub(crate) async fn upload_blob(
         &self,
-        at: Place,
+        at: ScopedUrl,
         blob: &Descriptor,
         file: &Path,
         sent: &Arc<AtomicU64>,
     ) -> Result<(), RegistryError> {
-        let body = Outgoing::part(file.to_owned(), 0, blob.size, Arc::clone(sent));
-        let headers = HeaderMap::from_iter([octets()]);
-        match self.transport.request_once(Method::PUT, &finished(&at, &blob.digest), &headers, Some(&body)).await? {
-            Answer::Good(_) => Ok(()),
-            Answer::Refused(refusal) if refusal.status == 413 && blob.size > PART_BYTES => {
-                self.send_parts(blob, file, sent).await
+        let body = RequestBody::from_file_range(file.to_owned(), 0, blob.size, Arc::clone(sent));
+        let headers = HeaderMap::from_iter([octet_stream_header()]);
+        match self
+            .transport
+            .request_once(Method::PUT, &completion_url(&at, &blob.digest), &headers, Some(&body))
+            .await?
+        {
+            RequestOutcome::Good(_) => Ok(()),
+            RequestOutcome::Refused(refusal) if refusal.status == 413 && blob.size > UPLOAD_CHUNK_BYTES => {
+                self.upload_chunked(blob, file, sent).await
             }
-            Answer::Refused(refusal) => Err(self.explain(refusal)),
+            RequestOutcome::Refused(refusal) => Err(self.map_push_error(refusal)),
         }
     }
 
-    async fn send_parts(&self, blob: &Descriptor, file: &Path, sent: &Arc<AtomicU64>) -> Result<(), RegistryError> {
-        let Upload::At(mut at) = self.begin(None).await? else { return Ok(()) };
+    async fn upload_chunked(&self, blob: &Descriptor, file: &Path, sent: &Arc<AtomicU64>) -> Result<(), RegistryError> {
+        let Upload::At(mut at) = self.start_upload(None).await? else { return Ok(()) };
         let mut start = 0;
         while start < blob.size {
-            let length = PART_BYTES.min(blob.size - start);
-            let body = Outgoing::part(file.to_owned(), start, length, Arc::clone(sent));
-            let mut headers = HeaderMap::from_iter([octets()]);
+            let length = UPLOAD_CHUNK_BYTES.min(blob.size - start);
+            let body = RequestBody::from_file_range(file.to_owned(), start, length, Arc::clone(sent));
+            let mut headers = HeaderMap::from_iter([octet_stream_header()]);
             if let Ok(range) = HeaderValue::from_str(&format!("{start}-{}", start + length - 1)) {
                 headers.insert(CONTENT_RANGE, range);
             }
             match self.transport.request_once(Method::PATCH, &at, &headers, Some(&body)).await? {
-                Answer::Good(response) => at = self.transport.location(&response)?,
-                Answer::Refused(refusal) => return Err(self.explain(refusal)),
+                RequestOutcome::Good(response) => at = self.transport.location(&response)?,
+                RequestOutcome::Refused(refusal) => return Err(self.map_push_error(refusal)),
             }
             start += length;
         }
         let headers = HeaderMap::from_iter([(CONTENT_LENGTH, HeaderValue::from_static("0"))]);
-        match self.transport.request_once(Method::PUT, &finished(&at, &blob.digest), &headers, None).await? {
-            Answer::Good(_) => Ok(()),
-            Answer::Refused(refusal) => Err(self.explain(refusal)),
+        match self.transport.request_once(Method::PUT, &completion_url(&at, &blob.digest), &headers, None).await? {
+            RequestOutcome::Good(_) => Ok(()),
+            RequestOutcome::Refused(refusal) => Err(self.map_push_error(refusal)),
         }
     }
 
@@ -172,11 +176,11 @@ impl Receiver<'_> {
     ) -> Result<(), RegistryError> {
         let url = self.transport.url(&format!("{}/manifests/{tag}", self.transport.endpoint.repository))?;
         let media_type = HeaderValue::from_str(media_type).ok().map(|value| (CONTENT_TYPE, value));
-        let body = Outgoing::bytes(bytes.to_vec());
+        let body = RequestBody::bytes(bytes.to_vec());
         let headers = HeaderMap::from_iter(media_type);
         let response = match self.transport.request_with(Method::PUT, &url, &headers, Some(&body)).await? {
-            Answer::Good(response) => response,
-            Answer::Refused(refusal) => return Err(self.explain(refusal)),
+            RequestOutcome::Good(response) => response,
+            RequestOutcome::Refused(refusal) => return Err(self.map_push_error(refusal)),
         };
         let stated = response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
         match stated {
@@ -188,20 +192,20 @@ impl Receiver<'_> {
         }
     }
 
-    fn explain(&self, refusal: Refusal) -> RegistryError {
-        match self.repository.explain(self.transport, refusal, None) {
+    fn map_push_error(&self, refusal: ErrorResponse) -> RegistryError {
+        match self.repository.map_error_response(self.transport, refusal, None) {
             RegistryError::Denied { name, detail } => RegistryError::PushDenied { name, detail },
             other => other,
         }
     }
 }
 
-fn octets() -> (reqwest::header::HeaderName, HeaderValue) {
+fn octet_stream_header() -> (reqwest::header::HeaderName, HeaderValue) {
     (CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"))
 }
 
 /// The upload URL with the `digest` parameter that completes the upload.
-fn finished(at: &Place, digest: &Digest) -> Place {
+fn completion_url(at: &ScopedUrl, digest: &Digest) -> ScopedUrl {
     let mut place = at.clone();
     place.url.query_pairs_mut().append_pair("digest", &digest.to_string());
     place

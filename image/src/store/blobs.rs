@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::ImageStore;
 use super::error::{IoContext, StoreError};
-use super::lease::Work;
+use super::lease::WorkDir;
 use crate::digest::Digest;
 
 impl ImageStore {
@@ -16,7 +16,7 @@ impl ImageStore {
         let Some(file) = self.open_blob(digest)? else { return Ok(None) };
         let mut bytes = Vec::new();
         file.take(bytes_max + 1).read_to_end(&mut bytes).during("read", &path)?;
-        check(digest, &bytes)?;
+        verify_digest(digest, &bytes)?;
         Ok(Some(bytes))
     }
 
@@ -43,7 +43,7 @@ impl ImageStore {
     /// would replace a good blob.
     pub(crate) fn put_blob_if_missing(
         &self,
-        work: &Work,
+        work: &WorkDir,
         digest: &Digest,
         bytes: &[u8],
         durable: bool,
@@ -51,7 +51,7 @@ impl ImageStore {
         if self.has_blob(digest, bytes.len() as u64) {
             return Ok(());
         }
-        check(digest, bytes)?;
+        verify_digest(digest, bytes)?;
         let temporary = work.path().join(format!("small-{}", digest.hex()));
         fs::write(&temporary, bytes).during("write", &temporary)?;
         self.adopt_blob(digest, &temporary, durable)
@@ -77,7 +77,7 @@ impl ImageStore {
     }
 }
 
-fn check(digest: &Digest, bytes: &[u8]) -> Result<(), StoreError> {
-    let actual = digest.of_same_kind(bytes);
+fn verify_digest(digest: &Digest, bytes: &[u8]) -> Result<(), StoreError> {
+    let actual = digest.digest_with_same_algorithm(bytes);
     if actual == *digest { Ok(()) } else { Err(StoreError::DamagedBlob { expected: *digest, actual }) }
 }

@@ -139,7 +139,7 @@ fn hint(source: &io::Error) -> &'static str {
     }
 }
 
-fn is_full(source: &io::Error) -> bool {
+fn is_disk_full(source: &io::Error) -> bool {
     matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
@@ -171,7 +171,7 @@ impl StoreError {
         match self {
             StoreError::Pinned { .. } => true,
             // Disk space may be freed.
-            StoreError::Io { source, .. } => is_full(source),
+            StoreError::Io { source, .. } => is_disk_full(source),
             _ => false,
         }
     }

@@ -54,7 +54,7 @@ impl Default for Index {
 
 /// The result of looking up a name or id.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Found {
+pub(crate) enum Lookup {
     /// An id or the beginning of one.
     ById(ImageId),
     /// A name.
@@ -66,7 +66,7 @@ pub(crate) enum Found {
 impl Index {
     /// Records an image under these names, taking them from other images. If it came with several manifests, all are
     /// retained.
-    pub(crate) fn enter(&mut self, id: &ImageId, record: ImageRecord, names: &[Reference]) {
+    pub(crate) fn insert_image(&mut self, id: &ImageId, record: ImageRecord, names: &[Reference]) {
         let entry = self.images.entry(*id).or_default();
         entry.blobs.extend(record.blobs);
         entry.layers = record.layers;
@@ -78,28 +78,28 @@ impl Index {
     }
 
     /// Looks up a name, an id or an id prefix, in Docker's order: full id, name, prefix.
-    pub(crate) fn find(&self, text: &str) -> Found {
+    pub(crate) fn find(&self, text: &str) -> Lookup {
         if let Some(digest) = text.parse().ok().or_else(|| Digest::from_hex(text)) {
             let id = ImageId(digest);
-            return if self.images.contains_key(&id) { Found::ById(id) } else { Found::Nothing };
+            return if self.images.contains_key(&id) { Lookup::ById(id) } else { Lookup::Nothing };
         }
         if let Ok(reference) = text.parse::<Reference>()
             && let Some((reference, id)) = self.find_reference(&reference)
         {
-            return Found::ByReference(id, reference);
+            return Lookup::ByReference(id, reference);
         }
         let (algorithm, hex) = text.split_once(':').map_or((None, text), |(algorithm, hex)| (Some(algorithm), hex));
         if hex.is_empty() || !hex.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b)) {
-            return Found::Nothing;
+            return Lookup::Nothing;
         }
         let begins_so = |id: &&ImageId| {
             algorithm.is_none_or(|algorithm| algorithm == id.0.algorithm()) && id.0.hex().starts_with(hex)
         };
         let matches: Vec<ImageId> = self.images.keys().filter(begins_so).copied().collect();
         match matches.as_slice() {
-            [] => Found::Nothing,
-            [id] => Found::ById(*id),
-            many => Found::Ambiguous(many.len()),
+            [] => Lookup::Nothing,
+            [id] => Lookup::ById(*id),
+            many => Lookup::Ambiguous(many.len()),
         }
     }
 
@@ -114,7 +114,7 @@ impl Index {
     }
 
     /// Whether a registry has had the image in this tag's repository. Locally pinned digests do not count.
-    pub(crate) fn is_of_registry(&self, tag: &Reference, id: &ImageId) -> bool {
+    pub(crate) fn is_from_registry(&self, tag: &Reference, id: &ImageId) -> bool {
         let is_pinned = |name: &Reference| self.images.get(id).is_some_and(|image| image.pinned.contains(name));
         let mut digests = self.references.iter().filter(|(name, named)| *named == id && name.digest().is_some());
         digests.any(|(name, _)| name.name() == tag.name() && !is_pinned(name))
@@ -160,16 +160,16 @@ mod tests {
     #[test]
     fn names_ids_and_beginnings_are_found() {
         let index = index();
-        assert!(matches!(index.find("nginx"), Found::ByReference(found, _) if found == id("a")));
-        assert!(matches!(index.find("docker.io/library/nginx:1"), Found::ByReference(found, _) if found == id("a")));
+        assert!(matches!(index.find("nginx"), Lookup::ByReference(found, _) if found == id("a")));
+        assert!(matches!(index.find("docker.io/library/nginx:1"), Lookup::ByReference(found, _) if found == id("a")));
         let digest = Digest::of(b"manifest");
-        assert!(matches!(index.find(&format!("nginx:any@{digest}")), Found::ByReference(..)));
-        assert_eq!(index.find(&id("b").to_string()), Found::ById(id("b")));
-        assert_eq!(index.find(&id("b").short()), Found::ById(id("b")));
-        assert_eq!(index.find(&format!("sha256:{}", id("b").short())), Found::ById(id("b")));
-        assert_eq!(index.find(&id("c").to_string()), Found::Nothing);
-        assert_eq!(index.find("nginx:nope"), Found::Nothing);
-        assert_eq!(index.find(""), Found::Nothing);
+        assert!(matches!(index.find(&format!("nginx:any@{digest}")), Lookup::ByReference(..)));
+        assert_eq!(index.find(&id("b").to_string()), Lookup::ById(id("b")));
+        assert_eq!(index.find(&id("b").short()), Lookup::ById(id("b")));
+        assert_eq!(index.find(&format!("sha256:{}", id("b").short())), Lookup::ById(id("b")));
+        assert_eq!(index.find(&id("c").to_string()), Lookup::Nothing);
+        assert_eq!(index.find("nginx:nope"), Lookup::Nothing);
+        assert_eq!(index.find(""), Lookup::Nothing);
     }
 
     #[test]
@@ -178,9 +178,9 @@ mod tests {
         let mut index = index();
         index.images.insert(long, ImageRecord::default());
         for text in [long.to_string(), long.0.hex(), long.short(), format!("sha512:{}", long.short())] {
-            assert_eq!(index.find(&text), Found::ById(long), "{text}");
+            assert_eq!(index.find(&text), Lookup::ById(long), "{text}");
         }
-        assert_eq!(index.find(&format!("sha256:{}", long.short())), Found::Nothing);
+        assert_eq!(index.find(&format!("sha256:{}", long.short())), Lookup::Nothing);
     }
 
     #[test]
@@ -192,7 +192,7 @@ mod tests {
         let first = id("0").0.hex()[..1].to_owned();
         let expected = index.images.keys().filter(|id| id.0.hex().starts_with(&first)).count();
         assert!(expected > 1);
-        assert_eq!(index.find(&first), Found::Ambiguous(expected));
+        assert_eq!(index.find(&first), Lookup::Ambiguous(expected));
     }
 
     #[test]
@@ -200,7 +200,7 @@ mod tests {
         let mut index = index();
         let short = id("b").short();
         index.references.insert(short.parse().unwrap(), id("a"));
-        assert!(matches!(index.find(&short), Found::ByReference(found, _) if found == id("a")));
+        assert!(matches!(index.find(&short), Lookup::ByReference(found, _) if found == id("a")));
     }
 
     #[test]

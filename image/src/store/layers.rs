@@ -43,32 +43,32 @@ impl ImageStore {
     /// An installed layer; `None` if it is not there.
     pub(crate) fn layer(&self, diff_id: &Digest) -> Result<Option<Layer>, StoreError> {
         let Some(record) = self.layer_record(diff_id)? else { return Ok(None) };
-        self.make_link(diff_id, &record.link)?;
+        self.ensure_link(diff_id, &record.link)?;
         let path = self.layers_directory().join(diff_id.hex()).join("diff");
         Ok(Some(Layer { diff_id: *diff_id, size: record.size, path, link: record.link }))
     }
 
     /// The blob that a layer was unpacked from. An image that found the layer here may list another one of the same content,
     /// which was never fetched.
-    pub(crate) fn blob_of(&self, diff_id: &Digest) -> Option<Digest> {
+    pub(crate) fn layer_blob_digest(&self, diff_id: &Digest) -> Option<Digest> {
         self.layer_record(diff_id).ok().flatten().map(|record| record.blob)
     }
 
     /// The blobs that hold an image's layers. A push may repack a layer at any time, and a removal then deletes the old
     /// blob, so a reader must hold these first and check afterwards which exist.
-    pub(crate) fn archives_of(&self, image: &Image) -> BTreeSet<Digest> {
-        image.layers.iter().filter_map(|layer| self.blob_of(&layer.diff_id)).collect()
+    pub(crate) fn layer_archives(&self, image: &Image) -> BTreeSet<Digest> {
+        image.layers.iter().filter_map(|layer| self.layer_blob_digest(&layer.diff_id)).collect()
     }
 
     /// Whether the blob that a layer was unpacked from still exists, so that it can be exported.
     pub(crate) fn has_archive(&self, diff_id: &Digest) -> bool {
-        self.blob_of(diff_id).is_some_and(|blob| self.blob_path(&blob).exists())
+        self.layer_blob_digest(diff_id).is_some_and(|blob| self.blob_path(&blob).exists())
     }
 
     /// The layers that were unpacked from blobs, by blob.
     pub(crate) fn layers_by_blob(&self) -> Result<BTreeMap<Digest, Digest>, StoreError> {
         let layers = digest_entries(&self.layers_directory())?;
-        let with_blob = |(_, diff_id): &(PathBuf, Digest)| Some((self.blob_of(diff_id)?, *diff_id));
+        let with_blob = |(_, diff_id): &(PathBuf, Digest)| Some((self.layer_blob_digest(diff_id)?, *diff_id));
         Ok(layers.iter().filter_map(with_blob).collect())
     }
 
@@ -114,7 +114,7 @@ impl ImageStore {
     pub(crate) fn install_layer(&self, staged: &Path, mut record: LayerRecord) -> Result<(), StoreError> {
         let _lock = self.lock_exclusive()?;
         let target = self.layers_directory().join(record.diff_id.hex());
-        record.link = self.choose_link(&record.diff_id)?;
+        record.link = self.allocate_short_link(&record.diff_id)?;
         record.boot = boot_id();
         let path = staged.join(RECORD);
         store(&path, &record, Durability::Volatile)?;
@@ -128,7 +128,7 @@ impl ImageStore {
     /// Replaces a layer's archive with a repacked one. The next removal deletes the old blob, unless an image's
     /// manifest lists it: such an image is exported unchanged.
     pub(crate) fn repack_layer(&self, diff_id: &Digest, blob: Digest, file: &Path) -> Result<(), StoreError> {
-        let _lock = self.lock_index()?;
+        let _lock = self.lock_for_index_write()?;
         let Some(mut record) = self.layer_record(diff_id)? else { return Ok(()) };
         self.adopt_blob(&blob, file, true)?;
         let old = std::mem::replace(&mut record.blob, blob);
@@ -144,7 +144,7 @@ impl ImageStore {
     }
 
     /// Finds a short name that no other layer has, and makes its link.
-    fn choose_link(&self, diff_id: &Digest) -> Result<String, StoreError> {
+    fn allocate_short_link(&self, diff_id: &Digest) -> Result<String, StoreError> {
         let hex = diff_id.hex();
         for digits in LINK_DIGITS_MIN..=hex.len() {
             let name = &hex[..digits];
@@ -153,7 +153,7 @@ impl ImageStore {
                 Ok(target) if target == link_target(diff_id) => return Ok(name.into()),
                 Ok(_) => continue,
                 Err(_) => {
-                    self.make_link(diff_id, name)?;
+                    self.ensure_link(diff_id, name)?;
                     return Ok(name.into());
                 }
             }
@@ -162,7 +162,7 @@ impl ImageStore {
     }
 
     /// Makes the link of a layer if it is not there, as after a kill between two removals.
-    fn make_link(&self, diff_id: &Digest, name: &str) -> Result<(), StoreError> {
+    fn ensure_link(&self, diff_id: &Digest, name: &str) -> Result<(), StoreError> {
         let link = self.links_directory().join(name);
         if fs::read_link(&link).is_ok_and(|target| target == link_target(diff_id)) {
             return Ok(());

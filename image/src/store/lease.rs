@@ -21,7 +21,7 @@ const HOLDS: &str = "holds.json";
 /// What must not be collected.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Holds {
+pub(crate) struct GcRoots {
     pub(crate) images: BTreeSet<ImageId>,
     pub(crate) blobs: BTreeSet<Digest>,
     pub(crate) layers: BTreeSet<Digest>,
@@ -29,14 +29,14 @@ pub(crate) struct Holds {
 
 /// A directory of this process; dropping it removes it.
 #[derive(Debug)]
-pub(crate) struct Work {
+pub(crate) struct WorkDir {
     path: PathBuf,
     _lock: FileLock,
 }
 
-impl Work {
+impl WorkDir {
     /// Makes a work directory under `parent`. The caller holds the store's lock, shared or exclusive.
-    pub(crate) fn create(parent: &Path, holds: &Holds) -> Result<Work, StoreError> {
+    pub(crate) fn create(parent: &Path, holds: &GcRoots) -> Result<WorkDir, StoreError> {
         let path = tempfile::Builder::new()
             .prefix("")
             .rand_bytes(12)
@@ -45,13 +45,13 @@ impl Work {
             .keep();
         let lock_path = path.join(LOCK);
         let lock = FileLock::exclusive(&lock_path)?;
-        let work = Work { path, _lock: lock };
-        work.hold(holds)?;
+        let work = WorkDir { path, _lock: lock };
+        work.set_gc_roots(holds)?;
         Ok(work)
     }
 
     /// Replaces what is protected. The caller holds the store's lock.
-    pub(crate) fn hold(&self, holds: &Holds) -> Result<(), StoreError> {
+    pub(crate) fn set_gc_roots(&self, holds: &GcRoots) -> Result<(), StoreError> {
         let path = self.path.join(HOLDS);
         Ok(store(&path, holds, Durability::Volatile)?)
     }
@@ -62,7 +62,7 @@ impl Work {
     }
 }
 
-impl Drop for Work {
+impl Drop for WorkDir {
     fn drop(&mut self) {
         if let Err(error) = remove_tree(&self.path) {
             tracing::debug!(path = %self.path.display(), %error, "cannot remove work directory; the next command will retry");
@@ -78,8 +78,8 @@ pub struct Lease {
 }
 
 /// Returns everything that running processes protect, and the directories left by dead ones.
-pub(crate) fn survey(parent: &Path) -> Result<(Holds, Vec<PathBuf>), StoreError> {
-    let (mut held, mut dead) = (Holds::default(), Vec::new());
+pub(crate) fn scan_work_dirs(parent: &Path) -> Result<(GcRoots, Vec<PathBuf>), StoreError> {
+    let (mut held, mut dead) = (GcRoots::default(), Vec::new());
     for entry in fs::read_dir(parent).during("list", parent)? {
         let path = entry.during("list", parent)?.path();
         let lock_path = path.join(LOCK);
@@ -88,7 +88,7 @@ pub(crate) fn survey(parent: &Path) -> Result<(Holds, Vec<PathBuf>), StoreError>
             continue;
         }
         let Ok(json) = fs::read(path.join(HOLDS)) else { continue };
-        let Ok(holds) = serde_json::from_slice::<Holds>(&json) else { continue };
+        let Ok(holds) = serde_json::from_slice::<GcRoots>(&json) else { continue };
         held.images.extend(holds.images);
         held.blobs.extend(holds.blobs);
         held.layers.extend(holds.layers);

@@ -32,11 +32,13 @@ mod remove;
 mod unsynced;
 
 pub use self::lease::Lease;
+#[allow(deprecated)]
 pub use self::unsynced::Edition;
+pub use self::unsynced::IndexVersion;
 pub use error::StoreError;
 pub use image::{Image, ImageUser, Layer, Removed};
 
-pub(crate) use self::lease::{Holds, Work};
+pub(crate) use self::lease::{GcRoots, WorkDir};
 pub(crate) use error::IoContext;
 pub(crate) use index::ImageRecord;
 pub(crate) use layers::LayerRecord;
@@ -53,7 +55,7 @@ use skep_common::files::{Durability, FileLock, replace_with_reserve};
 use crate::config::{CONFIG_BYTES_MAX, ConfigDocument, ConfigError};
 use crate::digest::{Digest, ImageId};
 use crate::reference::Reference;
-use index::{Found, INDEX_VERSION, Index};
+use index::{INDEX_VERSION, Index, Lookup};
 
 /// The image store in one directory. Cheap to open and to clone; many processes may use it at once.
 #[derive(Debug, Clone)]
@@ -146,7 +148,7 @@ impl ImageStore {
     /// # Errors
     /// If there is no such image, or the new name has a digest.
     pub fn tag(&self, name_or_id: &str, new: &Reference) -> Result<(), StoreError> {
-        let _lock = self.lock_index()?;
+        let _lock = self.lock_for_index_write()?;
         let mut index = self.read_index()?;
         let id = self.find(&index, name_or_id)?.0;
         index.references.insert(new.without_digest(), id);
@@ -161,10 +163,10 @@ impl ImageStore {
 
     fn find(&self, index: &Index, name_or_id: &str) -> Result<(ImageId, Option<Reference>), StoreError> {
         match index.find(name_or_id) {
-            Found::ById(id) => Ok((id, None)),
-            Found::ByReference(id, reference) => Ok((id, Some(reference))),
-            Found::Ambiguous(count) => Err(StoreError::AmbiguousId { prefix: name_or_id.into(), count }),
-            Found::Nothing => match name_or_id.parse::<Reference>() {
+            Lookup::ById(id) => Ok((id, None)),
+            Lookup::ByReference(id, reference) => Ok((id, Some(reference))),
+            Lookup::Ambiguous(count) => Err(StoreError::AmbiguousId { prefix: name_or_id.into(), count }),
+            Lookup::Nothing => match name_or_id.parse::<Reference>() {
                 Ok(reference) => Err(StoreError::NotFound { name: reference.familiar() }),
                 Err(_) if name_or_id.starts_with("sha256:") || Digest::from_hex(name_or_id).is_some() => {
                     Err(StoreError::NotFound { name: name_or_id.into() })
@@ -221,7 +223,7 @@ impl ImageStore {
         self.sync()?;
         let _lock = self.lock_exclusive()?;
         let mut index = self.read_index()?;
-        index.enter(id, record, names);
+        index.insert_image(id, record, names);
         self.write_index(&index)
     }
 
@@ -229,10 +231,16 @@ impl ImageStore {
     ///
     /// # Errors
     /// If the list of images cannot be read.
-    pub fn tags_of(&self, repository: &Reference) -> Result<Vec<(Reference, ImageId)>, StoreError> {
+    pub fn repository_tags(&self, repository: &Reference) -> Result<Vec<(Reference, ImageId)>, StoreError> {
         let _lock = self.lock_shared()?;
         let names = self.read_index()?.references.into_iter();
         Ok(names.filter(|(name, _)| name.digest().is_none() && name.name() == repository.name()).collect())
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `repository_tags`")]
+    pub fn tags_of(&self, repository: &Reference) -> Result<Vec<(Reference, ImageId)>, StoreError> {
+        self.repository_tags(repository)
     }
 
     /// Maps each known repository digest to its image.
@@ -246,18 +254,30 @@ impl ImageStore {
 
     /// When a registry was last queried for this image by tag, or else when the image was stored. `None` if unknown.
     #[must_use]
-    pub fn asked_at(&self, id: &ImageId) -> Option<Timestamp> {
+    pub fn last_checked_at(&self, id: &ImageId) -> Option<Timestamp> {
         // Blobs are immutable, so the file's mtime is free to record this.
         Timestamp::try_from(fs::metadata(self.blob_path(&id.0)).ok()?.modified().ok()?).ok()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `last_checked_at`")]
+    pub fn asked_at(&self, id: &ImageId) -> Option<Timestamp> {
+        self.last_checked_at(id)
     }
 
     /// Records when a registry was queried for an image.
     ///
     /// # Errors
     /// If the image is not here, or its file cannot be changed.
-    pub fn set_asked_at(&self, id: &ImageId, time: Timestamp) -> Result<(), StoreError> {
+    pub fn set_last_checked_at(&self, id: &ImageId, time: Timestamp) -> Result<(), StoreError> {
         let path = self.blob_path(&id.0);
         fs::File::open(&path).and_then(|file| file.set_modified(time.into())).during("change", &path)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `set_last_checked_at`")]
+    pub fn set_asked_at(&self, id: &ImageId, time: Timestamp) -> Result<(), StoreError> {
+        self.set_last_checked_at(id, time)
     }
 
     /// Whether the image with this tag is known to have been in the tag's registry repository, which may have a newer
@@ -265,23 +285,29 @@ impl ImageStore {
     ///
     /// # Errors
     /// If the list of images cannot be read.
-    pub fn is_of_registry(&self, tag: &Reference) -> Result<bool, StoreError> {
+    pub fn is_from_registry(&self, tag: &Reference) -> Result<bool, StoreError> {
         let _lock = self.lock_shared()?;
         let index = self.read_index()?;
-        Ok(index.find_reference(tag).is_some_and(|(_, id)| index.is_of_registry(tag, &id)))
+        Ok(index.find_reference(tag).is_some_and(|(_, id)| index.is_from_registry(tag, &id)))
     }
 
-    /// The tags for which [`ImageStore::is_of_registry`] says no, each with its image. Damaged ones are left out.
-    pub(crate) fn own_tags(&self) -> Result<Vec<(Reference, Image)>, StoreError> {
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `is_from_registry`")]
+    pub fn is_of_registry(&self, tag: &Reference) -> Result<bool, StoreError> {
+        self.is_from_registry(tag)
+    }
+
+    /// The tags for which [`ImageStore::is_from_registry`] says no, each with its image. Damaged ones are left out.
+    pub(crate) fn local_only_tags(&self) -> Result<Vec<(Reference, Image)>, StoreError> {
         let _lock = self.lock_shared()?;
         let index = self.read_index()?;
         let tags = index.references.iter().filter(|(name, _)| name.digest().is_none());
-        let own = tags.filter(|(tag, id)| !index.is_of_registry(tag, id));
+        let own = tags.filter(|(tag, id)| !index.is_from_registry(tag, id));
         Ok(own.filter_map(|(tag, id)| Some((tag.clone(), self.load(&index, id).ok()?))).collect())
     }
 
     /// The repositories that have had a blob of an image that is here, as far as is known.
-    pub(crate) fn repositories_with(&self, blob: &Digest) -> Result<Vec<Reference>, StoreError> {
+    pub(crate) fn repositories_with_blob(&self, blob: &Digest) -> Result<Vec<Reference>, StoreError> {
         let _lock = self.lock_shared()?;
         let index = self.read_index()?;
         let has = |id: &ImageId| index.images.get(id).is_some_and(|image| image.blobs.contains(blob));
@@ -291,35 +317,35 @@ impl ImageStore {
     }
 
     /// The id under a name, without loading the image.
-    pub(crate) fn id_of(&self, reference: &Reference) -> Result<Option<ImageId>, StoreError> {
+    pub(crate) fn lookup_image_id(&self, reference: &Reference) -> Result<Option<ImageId>, StoreError> {
         let _lock = self.lock_shared()?;
         Ok(self.read_index()?.find_reference(reference).map(|(_, id)| id))
     }
 
     /// Makes a work directory that protects nothing yet.
-    pub(crate) fn start_work(&self) -> Result<Work, StoreError> {
+    pub(crate) fn create_work_dir(&self) -> Result<WorkDir, StoreError> {
         let _lock = self.lock_shared()?;
-        Work::create(&self.work_directory(), &Holds::default())
+        WorkDir::create(&self.work_directory(), &GcRoots::default())
     }
 
     /// Replaces the set that a work directory protects from garbage collection. Listed content that existed before the
     /// call is safe after it.
-    pub(crate) fn hold(&self, work: &Work, holds: &Holds) -> Result<(), StoreError> {
+    pub(crate) fn protect_from_gc(&self, work: &WorkDir, holds: &GcRoots) -> Result<(), StoreError> {
         let _lock = self.lock_shared()?;
-        work.hold(holds)
+        work.set_gc_roots(holds)
     }
 
     /// Reads all images and names, including unsynced ones.
     fn read_index(&self) -> Result<Index, StoreError> {
-        let mut index = self.read_settled()?;
-        if let Some(fresh) = self.fresh()? {
+        let mut index = self.read_durable_index()?;
+        if let Some(fresh) = self.read_unsynced_index()? {
             index.images.extend(fresh.images);
             index.references.extend(fresh.references);
         }
         Ok(index)
     }
 
-    fn read_settled(&self) -> Result<Index, StoreError> {
+    fn read_durable_index(&self) -> Result<Index, StoreError> {
         let path = self.index_path();
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
@@ -340,7 +366,7 @@ impl ImageStore {
 
     /// Replaces the index by one that was read under the same lock.
     fn write_index(&self, index: &Index) -> Result<(), StoreError> {
-        let (path, fresh) = (self.index_path(), self.fresh_path());
+        let (path, fresh) = (self.index_path(), self.unsynced_index_path());
         let has_fresh = fresh.exists();
         if has_fresh {
             self.sync()?;
@@ -355,8 +381,8 @@ impl ImageStore {
 
     /// As [`Self::lock_exclusive`], for writers of the index. Syncs first, so that little is left to sync under the
     /// lock.
-    fn lock_index(&self) -> Result<FileLock, StoreError> {
-        if self.fresh_path().exists() {
+    fn lock_for_index_write(&self) -> Result<FileLock, StoreError> {
+        if self.unsynced_index_path().exists() {
             self.sync()?;
         }
         self.lock_exclusive()

@@ -12,13 +12,13 @@ use skep_common::files::FileLock;
 use super::error::{IoContext, StoreError};
 use super::index::{Index, is_single_repository};
 use super::layers::linked_layer;
-use super::{Holds, ImageStore, ImageUser, Removed, lease};
+use super::{GcRoots, ImageStore, ImageUser, Removed, lease};
 use crate::digest::{Digest, ImageId};
 use crate::reference::Reference;
 
 /// What a garbage collection removes.
 #[derive(Default)]
-struct Rubbish {
+struct Garbage {
     /// Directories to delete once the store's lock is released.
     trees: Vec<PathBuf>,
     /// Layers that were removed.
@@ -49,7 +49,7 @@ impl ImageStore {
         force: bool,
         in_use: &dyn Fn(&ImageId) -> Vec<ImageUser>,
     ) -> Result<Vec<Removed>, StoreError> {
-        self.change(force, in_use, |store, removal| {
+        self.run_removal(force, in_use, |store, removal| {
             let (id, reference) = store.find(&removal.index, name_or_id)?;
             match reference {
                 Some(reference) => removal.remove_reference(&id, &reference),
@@ -76,7 +76,7 @@ impl ImageStore {
         is_meant: &dyn Fn(&ImageId) -> bool,
         in_use: &dyn Fn(&ImageId) -> Vec<ImageUser>,
     ) -> Result<Vec<Removed>, StoreError> {
-        self.change(true, in_use, |_, removal| {
+        self.run_removal(true, in_use, |_, removal| {
             let ids: Vec<ImageId> = removal.index.images.keys().copied().collect();
             for id in ids {
                 let names = removal.index.names(&id);
@@ -84,7 +84,7 @@ impl ImageStore {
                 if (tagged && !all) || !is_meant(&id) {
                     continue;
                 }
-                match removal.held(&id) {
+                match removal.deletion_conflict(&id) {
                     None => {
                         names.iter().for_each(|name| removal.untag(name));
                         removal.delete(&id);
@@ -103,21 +103,21 @@ impl ImageStore {
         })
     }
 
-    fn change(
+    fn run_removal(
         &self,
         force: bool,
         in_use: &dyn Fn(&ImageId) -> Vec<ImageUser>,
         decide: impl FnOnce(&ImageStore, &mut Removal<'_>) -> Result<(), StoreError>,
     ) -> Result<Vec<Removed>, StoreError> {
-        let lock = self.lock_index()?;
-        let (held, dead) = lease::survey(&self.work_directory())?;
+        let lock = self.lock_for_index_write()?;
+        let (held, dead) = lease::scan_work_dirs(&self.work_directory())?;
         let index = self.read_index()?;
         let is_leased = |id: &ImageId| matches!(FileLock::attempt_existing(&self.lease_path(id)), Ok(None));
         let held_images = held.images.clone();
         let mut removal = Removal { index, held: held_images, is_leased: &is_leased, in_use, force, done: Vec::new() };
         decide(self, &mut removal)?;
         self.write_index(&removal.index)?;
-        let rubbish = self.collect(&removal.index, &held, dead)?;
+        let rubbish = self.collect_garbage(&removal.index, &held, dead)?;
         drop(lock);
         rubbish.delete();
         let layers = rubbish.layers.iter().map(|layer| Removed::Deleted(layer.to_string()));
@@ -125,17 +125,17 @@ impl ImageStore {
     }
 
     /// Removes what dead processes left unfinished. Cheap if there is nothing.
-    pub(crate) fn sweep_dead_work(&self) -> Result<(), StoreError> {
+    pub(crate) fn remove_stale_work_dirs(&self) -> Result<(), StoreError> {
         let dead = {
             let _lock = self.lock_exclusive()?;
-            lease::survey(&self.work_directory())?.1
+            lease::scan_work_dirs(&self.work_directory())?.1
         };
         dead.iter().try_for_each(|path| lease::remove_tree(path))
     }
 
     /// Removes everything that neither an image nor a running process needs. The caller holds the store's lock.
-    fn collect(&self, index: &Index, held: &Holds, dead: Vec<PathBuf>) -> Result<Rubbish, StoreError> {
-        let mut rubbish = Rubbish { trees: dead, layers: Vec::new() };
+    fn collect_garbage(&self, index: &Index, held: &GcRoots, dead: Vec<PathBuf>) -> Result<Garbage, StoreError> {
+        let mut rubbish = Garbage { trees: dead, layers: Vec::new() };
         let layers: BTreeSet<Digest> =
             index.images.values().flat_map(|record| &record.layers).chain(&held.layers).copied().collect();
         let blobs: BTreeSet<Digest> = index
@@ -144,7 +144,7 @@ impl ImageStore {
             .flat_map(|(id, record)| record.blobs.iter().chain([&id.0]))
             .chain(&held.blobs)
             .copied()
-            .chain(layers.iter().filter_map(|layer| self.blob_of(layer)))
+            .chain(layers.iter().filter_map(|layer| self.layer_blob_digest(layer)))
             .collect();
         let kept = ["blobs/sha256", "blobs/sha512"].map(|directory| digest_entries(&self.root.join(directory)));
         for (path, digest) in kept.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().flatten() {
@@ -161,7 +161,7 @@ impl ImageStore {
         Ok(rubbish)
     }
 
-    fn collect_layers(&self, needed: &BTreeSet<Digest>, rubbish: &mut Rubbish) -> Result<(), StoreError> {
+    fn collect_layers(&self, needed: &BTreeSet<Digest>, rubbish: &mut Garbage) -> Result<(), StoreError> {
         let links = self.links_directory();
         for entry in fs::read_dir(&links).during("list", &links)? {
             let path = entry.during("list", &links)?.path();
@@ -195,7 +195,7 @@ impl Removal<'_> {
             && is_single_repository(&names)
             && let Some(user) = (self.in_use)(id).first()
         {
-            let (reference, container) = (reference.familiar(), short(&user.container));
+            let (reference, container) = (reference.familiar(), short_container_id(&user.container));
             return Err(StoreError::ReferenceInUse { reference, container, image: id.short() });
         }
         self.untag(reference);
@@ -206,7 +206,7 @@ impl Removal<'_> {
             remaining.iter().filter(same_repository).for_each(|name| self.untag(name));
         }
         // A conflict now leaves the image without a name, as docker does.
-        if self.index.names(id).is_empty() && self.held(id).is_none() {
+        if self.index.names(id).is_empty() && self.deletion_conflict(id).is_none() {
             self.delete(id);
         }
         Ok(())
@@ -217,7 +217,7 @@ impl Removal<'_> {
         if !self.force && !is_single_repository(&names) {
             return Err(StoreError::ManyReferences { image: id.short() });
         }
-        if let Some(conflict) = self.held(id) {
+        if let Some(conflict) = self.deletion_conflict(id) {
             let soft = matches!(conflict, StoreError::UsedByStopped { .. });
             if !(self.force && soft) {
                 return Err(conflict);
@@ -231,17 +231,17 @@ impl Removal<'_> {
     }
 
     /// The strongest conflict that prevents deleting an image.
-    fn held(&self, id: &ImageId) -> Option<StoreError> {
+    fn deletion_conflict(&self, id: &ImageId) -> Option<StoreError> {
         let users = (self.in_use)(id);
         let image = id.short();
         if let Some(user) = users.iter().find(|user| user.running) {
-            return Some(StoreError::UsedByRunning { image, container: short(&user.container) });
+            return Some(StoreError::UsedByRunning { image, container: short_container_id(&user.container) });
         }
         if self.held.contains(id) || (self.is_leased)(id) {
             return Some(StoreError::Pinned { image });
         }
         let user = users.first()?;
-        Some(StoreError::UsedByStopped { image, container: short(&user.container) })
+        Some(StoreError::UsedByStopped { image, container: short_container_id(&user.container) })
     }
 
     fn untag(&mut self, reference: &Reference) {
@@ -255,7 +255,7 @@ impl Removal<'_> {
     }
 }
 
-impl Rubbish {
+impl Garbage {
     fn delete(&self) {
         for tree in &self.trees {
             if let Err(error) = lease::remove_tree(tree) {
@@ -265,7 +265,7 @@ impl Rubbish {
     }
 }
 
-fn short(container: &str) -> String {
+fn short_container_id(container: &str) -> String {
     container.chars().take(12).collect()
 }
 

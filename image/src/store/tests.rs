@@ -17,7 +17,7 @@ fn fixture() -> Fixture {
 impl Fixture {
     /// Installs a layer whose only file holds `content`.
     fn layer(&self, content: &str) -> Digest {
-        let work = self.store.start_work().unwrap();
+        let work = self.store.create_work_dir().unwrap();
         let diff_id = Digest::of(content.as_bytes());
         let staged = work.path().join("layer");
         fs::create_dir_all(staged.join("diff")).unwrap();
@@ -46,9 +46,9 @@ impl Fixture {
         });
         let config = serde_json::to_vec(&config).unwrap();
         let digest = Digest::of(&config);
-        let work = self.store.start_work().unwrap();
-        let held = Holds { layers: diff_ids.iter().copied().collect(), blobs: [digest].into(), ..Holds::default() };
-        self.store.hold(&work, &held).unwrap();
+        let work = self.store.create_work_dir().unwrap();
+        let held = GcRoots { layers: diff_ids.iter().copied().collect(), blobs: [digest].into(), ..GcRoots::default() };
+        self.store.protect_from_gc(&work, &held).unwrap();
         for content in layers {
             self.layer(content);
         }
@@ -76,12 +76,12 @@ fn user(running: bool) -> impl Fn(&ImageId) -> Vec<ImageUser> {
 #[test]
 fn an_image_is_here_before_the_disk_has_it() {
     let fixture = fixture();
-    let (store, fresh) = (&fixture.store, fixture.store.fresh_path());
+    let (store, fresh) = (&fixture.store, fixture.store.unsynced_index_path());
     let old = fixture.image(&["a"], &["x", "y"]);
-    let before = store.edition();
-    let new = fixture.image_by(&["b"], &["x"], ImageStore::commit_fresh);
-    fixture.image_by(&["c"], &["z"], ImageStore::commit_fresh);
-    assert_ne!(store.edition(), before);
+    let before = store.index_version();
+    let new = fixture.image_by(&["b"], &["x"], ImageStore::commit_unsynced);
+    fixture.image_by(&["c"], &["z"], ImageStore::commit_unsynced);
+    assert_ne!(store.index_version(), before);
     let id_of = |name: &str| store.resolve(name).map(|image| image.id).ok();
     assert_eq!((id_of("x"), id_of("y"), store.list().unwrap().len()), (Some(new), Some(old), 3));
 
@@ -96,26 +96,26 @@ fn an_image_is_here_before_the_disk_has_it() {
     fs::write(&fresh, &whole).unwrap();
     assert_eq!(id_of("x"), Some(new));
 
-    store.settle().unwrap();
-    assert!(!fresh.exists() && store.read_settled().unwrap().images.len() == 3);
+    store.make_durable().unwrap();
+    assert!(!fresh.exists() && store.read_durable_index().unwrap().images.len() == 3);
     fixture.remove("z", false).unwrap();
     // Who was killed before he could take it away has left it.
     fs::write(&fresh, whole).unwrap();
     assert_eq!((id_of("x"), id_of("z")), (Some(new), None));
-    store.settle().unwrap();
+    store.make_durable().unwrap();
     assert_eq!(store.list().unwrap().len(), 2);
 }
 
 #[test]
 fn who_counts_on_an_image_waits_for_the_disk() {
     let fixture = fixture();
-    let (store, fresh) = (&fixture.store, fixture.store.fresh_path());
+    let (store, fresh) = (&fixture.store, fixture.store.unsynced_index_path());
     let old = fixture.image(&["a"], &["x"]);
-    let new = fixture.image_by(&["b"], &["y"], ImageStore::commit_fresh);
-    store.settle_image(&old).unwrap();
+    let new = fixture.image_by(&["b"], &["y"], ImageStore::commit_unsynced);
+    store.make_image_durable(&old).unwrap();
     assert!(fresh.exists());
-    store.settle_image(&new).unwrap();
-    assert!(!fresh.exists() && store.read_settled().unwrap().images.contains_key(&new));
+    store.make_image_durable(&new).unwrap();
+    assert!(!fresh.exists() && store.read_durable_index().unwrap().images.contains_key(&new));
 }
 
 #[test]
@@ -123,21 +123,21 @@ fn there_is_room_for_what_the_disk_need_not_have_yet() {
     let fixture = fixture();
     for number in 0..20 {
         let text = format!("image{number}");
-        fixture.image_by(&[&text], &[&text], ImageStore::commit_fresh);
+        fixture.image_by(&[&text], &[&text], ImageStore::commit_unsynced);
     }
     let room = 512
         * std::os::unix::fs::MetadataExt::blocks(&fs::metadata(fixture.store.root.join(".index.json.tmp")).unwrap());
-    fixture.store.settle().unwrap();
+    fixture.store.make_durable().unwrap();
     assert!(fs::metadata(fixture.store.index_path()).unwrap().len() <= room);
 }
 
 #[test]
 fn what_is_removed_before_the_disk_has_it_is_gone() {
     let fixture = fixture();
-    fixture.image_by(&["a"], &["x"], ImageStore::commit_fresh);
+    fixture.image_by(&["a"], &["x"], ImageStore::commit_unsynced);
     fixture.image(&["b"], &["y"]);
-    assert!(!fixture.store.fresh_path().exists(), "whoever writes the list takes all over");
-    fixture.image_by(&["c"], &["z"], ImageStore::commit_fresh);
+    assert!(!fixture.store.unsynced_index_path().exists(), "whoever writes the list takes all over");
+    fixture.image_by(&["c"], &["z"], ImageStore::commit_unsynced);
     for name in ["x", "z"] {
         fixture.remove(name, false).unwrap();
     }
@@ -149,10 +149,10 @@ fn it_is_known_when_a_registry_was_last_asked_for_an_image() {
     let fixture = fixture();
     let id = fixture.image(&["a"], &["x"]);
     let time = Timestamp::from_second(1_000_000_000).unwrap();
-    assert!(fixture.store.asked_at(&id).is_some_and(|came| came > time));
-    fixture.store.set_asked_at(&id, time).unwrap();
-    assert_eq!(fixture.store.asked_at(&id), Some(time));
-    assert_eq!(fixture.store.asked_at(&ImageId(Digest::of(b"none"))), None);
+    assert!(fixture.store.last_checked_at(&id).is_some_and(|came| came > time));
+    fixture.store.set_last_checked_at(&id, time).unwrap();
+    assert_eq!(fixture.store.last_checked_at(&id), Some(time));
+    assert_eq!(fixture.store.last_checked_at(&ImageId(Digest::of(b"none"))), None);
 }
 
 #[test]
@@ -308,11 +308,11 @@ fn what_a_dead_process_left_is_removed_and_what_a_living_one_holds_is_not() {
     let fixture = fixture();
     fixture.image(&["a"], &["x"]);
     let orphan = fixture.layer("orphan");
-    let work = fixture.store.start_work().unwrap();
-    fixture.store.hold(&work, &Holds { layers: [orphan].into(), ..Holds::default() }).unwrap();
+    let work = fixture.store.create_work_dir().unwrap();
+    fixture.store.protect_from_gc(&work, &GcRoots { layers: [orphan].into(), ..GcRoots::default() }).unwrap();
     fs::create_dir_all(fixture.store.work_directory().join("dead/layer/diff")).unwrap();
     fs::write(fixture.store.work_directory().join("dead/lock"), "").unwrap();
-    fixture.store.sweep_dead_work().unwrap();
+    fixture.store.remove_stale_work_dirs().unwrap();
     assert_eq!(fixture.files("work"), 1);
     fixture.remove("x", false).unwrap();
     assert!(fixture.store.layer(&orphan).unwrap().is_some());
@@ -362,7 +362,7 @@ fn damage_is_named_and_does_not_hide_other_images() {
 fn bytes_do_not_take_the_place_of_others() {
     let fixture = fixture();
     let id = fixture.image(&["a"], &["x"]);
-    let work = fixture.store.start_work().unwrap();
+    let work = fixture.store.create_work_dir().unwrap();
     let error = fixture.store.put_blob_if_missing(&work, &id.0, b"other", true).unwrap_err();
     assert!(matches!(error, StoreError::DamagedBlob { .. }), "{error}");
     assert_eq!(fixture.store.resolve("x").unwrap().id, id);
@@ -406,7 +406,7 @@ fn what_a_layer_was_unpacked_from_stays_as_long_as_the_layer() {
     // The image found the layer here: it lists another blob of the same content.
     fixture.image(&["a"], &["x"]);
     fixture.image(&["b"], &["y"]);
-    let work = fixture.store.start_work().unwrap();
+    let work = fixture.store.create_work_dir().unwrap();
     let blob = Digest::of(b"a");
     fixture.store.put_blob_if_missing(&work, &blob, b"a", false).unwrap();
     fixture.remove("y", false).unwrap();

@@ -21,17 +21,21 @@ use crate::reference::Reference;
 
 /// Identifies a version of the image list: every change replaces a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Edition {
-    settled: Option<Stamp>,
-    fresh: Option<Stamp>,
+pub struct IndexVersion {
+    settled: Option<FileStamp>,
+    fresh: Option<FileStamp>,
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `IndexVersion`")]
+pub type Edition = IndexVersion;
 
 /// Identifies a file until it is replaced: inode, and mtime in seconds and nanoseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-struct Stamp(u64, i64, i64);
+struct FileStamp(u64, i64, i64);
 
-impl Stamp {
-    fn of(path: &Path) -> Option<Self> {
+impl FileStamp {
+    fn from_path(path: &Path) -> Option<Self> {
         let found = fs::metadata(path).ok()?;
         Some(Self(found.ino(), found.mtime(), found.mtime_nsec()))
     }
@@ -39,50 +43,69 @@ impl Stamp {
 
 /// `fresh.json`
 #[derive(Debug, Serialize, Deserialize)]
-struct Fresh {
+struct UnsyncedIndex {
     boot: String,
     /// The stamp of the index.json that this file is valid with.
-    beside: Option<Stamp>,
+    beside: Option<FileStamp>,
     index: Index,
 }
 
 impl ImageStore {
     /// The current version of the image list; `None` if there is none or it cannot be determined.
     #[must_use]
-    pub fn edition(&self) -> Option<Edition> {
-        let (settled, fresh) = (Stamp::of(&self.index_path()), Stamp::of(&self.fresh_path()));
-        (settled.is_some() || fresh.is_some()).then_some(Edition { settled, fresh })
+    pub fn index_version(&self) -> Option<IndexVersion> {
+        let (settled, fresh) =
+            (FileStamp::from_path(&self.index_path()), FileStamp::from_path(&self.unsynced_index_path()));
+        (settled.is_some() || fresh.is_some()).then_some(IndexVersion { settled, fresh })
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `index_version`")]
+    pub fn edition(&self) -> Option<IndexVersion> {
+        self.index_version()
     }
 
     /// Makes all images durable. Blocks until the disk has synced.
     ///
     /// # Errors
     /// If the store cannot be read or written.
-    pub fn settle(&self) -> Result<(), StoreError> {
-        if !self.fresh_path().exists() {
+    pub fn make_durable(&self) -> Result<(), StoreError> {
+        if !self.unsynced_index_path().exists() {
             return Ok(());
         }
-        let _lock = self.lock_index()?;
-        match self.fresh()? {
+        let _lock = self.lock_for_index_write()?;
+        match self.read_unsynced_index()? {
             Some(_) => self.write_index(&self.read_index()?),
-            None => Ok(remove_file(&self.fresh_path())?),
+            None => Ok(remove_file(&self.unsynced_index_path())?),
         }
     }
 
-    /// As [`ImageStore::settle`], but only if this image is unsynced. For callers that need it to survive power loss.
-    ///
-    /// # Errors
-    /// As [`ImageStore::settle`].
-    pub fn settle_image(&self, id: &ImageId) -> Result<(), StoreError> {
-        let is_fresh = {
-            let _lock = self.lock_shared()?;
-            self.fresh()?.is_some_and(|fresh| fresh.images.contains_key(id))
-        };
-        if is_fresh { self.settle() } else { Ok(()) }
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `make_durable`")]
+    pub fn settle(&self) -> Result<(), StoreError> {
+        self.make_durable()
     }
 
-    /// Records an image as [`ImageStore::commit_image`] does, but leaves syncing to [`ImageStore::settle`].
-    pub(crate) fn commit_fresh(
+    /// As [`ImageStore::make_durable`], but only if this image is unsynced. For callers that need it to survive power loss.
+    ///
+    /// # Errors
+    /// As [`ImageStore::make_durable`].
+    pub fn make_image_durable(&self, id: &ImageId) -> Result<(), StoreError> {
+        let is_fresh = {
+            let _lock = self.lock_shared()?;
+            self.read_unsynced_index()?.is_some_and(|fresh| fresh.images.contains_key(id))
+        };
+        if is_fresh { self.make_durable() } else { Ok(()) }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `make_image_durable`")]
+    pub fn settle_image(&self, id: &ImageId) -> Result<(), StoreError> {
+        self.make_image_durable(id)
+    }
+
+    /// Records an image as [`ImageStore::commit_image`] does, but leaves syncing to [`ImageStore::make_durable`].
+    pub(crate) fn commit_unsynced(
         &self,
         id: &ImageId,
         record: ImageRecord,
@@ -95,11 +118,11 @@ impl ImageStore {
         }
         let _lock = self.lock_exclusive()?;
         let known = self.read_index()?.images.remove(id);
-        let mut index = self.fresh()?.unwrap_or_default();
+        let mut index = self.read_unsynced_index()?.unwrap_or_default();
         index.images.extend(known.map(|known| (*id, known)));
-        index.enter(id, record, names);
-        let fresh = Fresh { boot, beside: Stamp::of(&self.index_path()), index };
-        store(&self.fresh_path(), &fresh, Durability::Volatile)?;
+        index.insert_image(id, record, names);
+        let fresh = UnsyncedIndex { boot, beside: FileStamp::from_path(&self.index_path()), index };
+        store(&self.unsynced_index_path(), &fresh, Durability::Volatile)?;
         // Reserve space, or removal would fail on a full disk: it rewrites index.json with all these entries.
         let all = serde_json::to_vec_pretty(&self.read_index()?).unwrap_or_default();
         reserve(&self.index_path(), all.len());
@@ -107,22 +130,24 @@ impl ImageStore {
     }
 
     /// Reads the unsynced entries, if they are still valid. The caller holds the store's lock.
-    pub(super) fn fresh(&self) -> Result<Option<Index>, StoreError> {
-        let path = self.fresh_path();
+    pub(super) fn read_unsynced_index(&self) -> Result<Option<Index>, StoreError> {
+        let path = self.unsynced_index_path();
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error).during("read", &path),
         };
         // A power cut may have left anything.
-        let fresh = serde_json::from_slice::<Fresh>(&bytes).ok();
-        let holds = |fresh: &Fresh| {
-            !fresh.boot.is_empty() && fresh.boot == boot_id() && fresh.beside == Stamp::of(&self.index_path())
+        let fresh = serde_json::from_slice::<UnsyncedIndex>(&bytes).ok();
+        let holds = |fresh: &UnsyncedIndex| {
+            !fresh.boot.is_empty()
+                && fresh.boot == boot_id()
+                && fresh.beside == FileStamp::from_path(&self.index_path())
         };
         Ok(fresh.filter(holds).map(|fresh| fresh.index))
     }
 
-    pub(super) fn fresh_path(&self) -> PathBuf {
+    pub(super) fn unsynced_index_path(&self) -> PathBuf {
         self.root.join("fresh.json")
     }
 

@@ -92,25 +92,25 @@ impl<R: BufRead> Archive<R> {
         let mut described = false;
         loop {
             self.skip_entry()?;
-            let Some(header) = self.header()? else {
+            let Some(header) = self.read_header()? else {
                 let complete = !described;
                 return if complete { Ok(None) } else { Err(malformed("it ends after an extension header")) };
             };
             let kind = header.entry_type();
-            let size = number(&header.as_old().size, header.entry_size())?;
+            let size = numeric_field(&header.as_old().size, header.entry_size())?;
             described = true;
             match kind {
-                EntryType::GNULongName => set_once(&mut extensions.path, self.extension_text(size)?)?,
-                EntryType::GNULongLink => set_once(&mut extensions.link, self.extension_text(size)?)?,
+                EntryType::GNULongName => set_once(&mut extensions.path, self.read_extension_text(size)?)?,
+                EntryType::GNULongLink => set_once(&mut extensions.link, self.read_extension_text(size)?)?,
                 EntryType::XHeader => {
-                    let pax = parse_pax(&self.extension(size)?)?;
+                    let pax = parse_pax(&self.read_extension(size)?)?;
                     set_once(&mut extensions.pax, pax)?;
                 }
                 EntryType::XGlobalHeader => {
                     self.expect_data(size)?;
                     described = false;
                 }
-                _ => return self.entry(&header, size, extensions).map(Some),
+                _ => return self.build_entry(&header, size, extensions).map(Some),
             }
         }
     }
@@ -169,7 +169,7 @@ impl<R: BufRead> Archive<R> {
     }
 
     /// Reads a block; `None` at the end of the input.
-    fn block(&mut self) -> Result<Option<[u8; BLOCK]>, UnpackError> {
+    fn read_block(&mut self) -> Result<Option<[u8; BLOCK]>, UnpackError> {
         let mut block = [0; BLOCK];
         let mut filled = 0;
         while filled < BLOCK {
@@ -184,10 +184,10 @@ impl<R: BufRead> Archive<R> {
         Ok(Some(block))
     }
 
-    pub(super) fn header(&mut self) -> Result<Option<Header>, UnpackError> {
-        let Some(block) = self.block()? else { return Ok(None) };
+    pub(super) fn read_header(&mut self) -> Result<Option<Header>, UnpackError> {
+        let Some(block) = self.read_block()? else { return Ok(None) };
         if block.iter().all(|byte| *byte == 0) {
-            return match self.block()? {
+            return match self.read_block()? {
                 Some(next) if next.iter().any(|byte| *byte != 0) => {
                     Err(malformed("an empty header is followed by more"))
                 }
@@ -208,7 +208,7 @@ impl<R: BufRead> Archive<R> {
         }
     }
 
-    fn extension(&mut self, size: u64) -> Result<Vec<u8>, UnpackError> {
+    fn read_extension(&mut self, size: u64) -> Result<Vec<u8>, UnpackError> {
         if size > EXTENSION_BYTES_MAX {
             let reason = format!("an extension header has {size} bytes, at most {EXTENSION_BYTES_MAX} are read");
             return Err(UnpackError::Limit { reason });
@@ -222,21 +222,21 @@ impl<R: BufRead> Archive<R> {
         Ok(bytes)
     }
 
-    fn extension_text(&mut self, size: u64) -> Result<Vec<u8>, UnpackError> {
-        let mut text = self.extension(size)?;
+    fn read_extension_text(&mut self, size: u64) -> Result<Vec<u8>, UnpackError> {
+        let mut text = self.read_extension(size)?;
         if let Some(end) = text.iter().position(|byte| *byte == 0) {
             text.truncate(end);
         }
         Ok(text)
     }
 
-    fn entry(&mut self, header: &Header, size: u64, extensions: Extensions) -> Result<Entry, UnpackError> {
+    fn build_entry(&mut self, header: &Header, size: u64, extensions: Extensions) -> Result<Entry, UnpackError> {
         let pax = extensions.pax.unwrap_or_default();
-        let named = one_of(extensions.path, pax.path)?;
+        let named = merge_long_names(extensions.path, pax.path)?;
         let path = pax.sparse.as_ref().and_then(|sparse| sparse.name.clone()).or(named);
         let path = path.unwrap_or_else(|| header.path_bytes().into_owned());
         let in_header = || header.link_name_bytes().map(|link| link.into_owned()).unwrap_or_default();
-        let link = one_of(extensions.link, pax.link)?.unwrap_or_else(in_header);
+        let link = merge_long_names(extensions.link, pax.link)?.unwrap_or_else(in_header);
         let kind = entry_kind(header.entry_type(), &path)?;
         let fields = header.as_old();
         let size = pax.size.unwrap_or(size);
@@ -256,7 +256,7 @@ impl<R: BufRead> Archive<R> {
             return Err(UnpackError::Limit { reason: format!("entry {:?} has {size} bytes", display_name(&path)) });
         }
         let owner = |pax: Option<u64>, field: &[u8], value: io::Result<u64>| -> Result<u32, UnpackError> {
-            let id = pax.map_or_else(|| number(field, value), Ok)?;
+            let id = pax.map_or_else(|| numeric_field(field, value), Ok)?;
             // `u32::MAX` means "no change" to chown(2).
             u32::try_from(id).ok().filter(|id| *id != u32::MAX).ok_or_else(|| UnpackError::Refused {
                 entry: display_name(&path),
@@ -264,8 +264,8 @@ impl<R: BufRead> Archive<R> {
             })
         };
         let device = |value: io::Result<Option<u32>>| value.ok().flatten().unwrap_or(0);
-        let seconds = number(&fields.mtime, header.mtime())?.cast_signed();
-        let mode = number(&fields.mode, header.mode().map(u64::from))?;
+        let seconds = numeric_field(&fields.mtime, header.mtime())?.cast_signed();
+        let mode = numeric_field(&fields.mode, header.mode().map(u64::from))?;
         Ok(Entry {
             kind,
             mode: u32::try_from(mode & 0o7777).unwrap_or_default(),
@@ -289,16 +289,16 @@ impl<R: BufRead> Archive<R> {
         add_runs(&mut runs, &gnu.sparse)?;
         let mut extended = gnu.is_extended();
         while extended {
-            let block = self.block()?.ok_or_else(|| malformed("it ends in the middle of a header"))?;
+            let block = self.read_block()?.ok_or_else(|| malformed("it ends in the middle of a header"))?;
             let mut extension = GnuExtSparseHeader::new();
             extension.as_mut_bytes().copy_from_slice(&block);
             add_runs(&mut runs, extension.sparse())?;
             extended = extension.is_extended();
             if runs.len() > sparse::RUNS_MAX {
-                return Err(sparse::too_many());
+                return Err(sparse::too_many_runs_error());
             }
         }
-        sparse::check(&runs, size, stored)?;
+        sparse::validate_runs(&runs, size, stored)?;
         self.expect_data(stored)?;
         Ok((size, runs))
     }
@@ -307,7 +307,7 @@ impl<R: BufRead> Archive<R> {
     fn pax_sparse_runs(&mut self, sparse: &Sparse, stored: u64) -> Result<Runs, UnpackError> {
         self.expect_data(stored)?;
         let runs = if sparse.has_map_in_data()? { self.sparse_map()? } else { sparse.runs()? };
-        sparse::check(&runs, sparse.size(stored), self.data_left)?;
+        sparse::validate_runs(&runs, sparse.size(stored), self.data_left)?;
         Ok(runs)
     }
 
@@ -322,7 +322,7 @@ impl<R: BufRead> Archive<R> {
             if block.len() < BLOCK {
                 return Err(malformed("a sparse file ends in its map"));
             }
-            if let Some(runs) = reader.block(&block)? {
+            if let Some(runs) = reader.feed_block(&block)? {
                 return Ok(runs);
             }
         }
@@ -330,7 +330,7 @@ impl<R: BufRead> Archive<R> {
 }
 
 /// A field's value; one that was left empty is zero.
-fn number(field: &[u8], value: io::Result<u64>) -> Result<u64, UnpackError> {
+fn numeric_field(field: &[u8], value: io::Result<u64>) -> Result<u64, UnpackError> {
     if field.iter().all(|byte| matches!(byte, 0 | b' ')) {
         return Ok(0);
     }
@@ -345,7 +345,7 @@ fn set_once<T>(slot: &mut Option<T>, value: T) -> Result<(), UnpackError> {
 }
 
 /// A name given by GNU or by PAX headers; given by both, readers disagree on which counts.
-fn one_of(gnu: Option<Vec<u8>>, pax: Option<Vec<u8>>) -> Result<Option<Vec<u8>>, UnpackError> {
+fn merge_long_names(gnu: Option<Vec<u8>>, pax: Option<Vec<u8>>) -> Result<Option<Vec<u8>>, UnpackError> {
     match (gnu, pax) {
         (Some(gnu), Some(pax)) if gnu != pax => Err(malformed("an entry is given two names")),
         (gnu, pax) => Ok(gnu.or(pax)),
@@ -405,7 +405,7 @@ fn apply_pax(pax: &mut Pax, key: &[u8], value: &[u8]) -> Result<(), UnpackError>
         return Ok(());
     }
     if let Some(key) = key.strip_prefix(b"GNU.sparse.") {
-        return pax.sparse.get_or_insert_default().record(key, value);
+        return pax.sparse.get_or_insert_default().apply_record(key, value);
     }
     match key {
         b"path" => pax.path = Some(value.to_vec()),

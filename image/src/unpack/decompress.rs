@@ -11,32 +11,32 @@ use flate2::bufread::MultiGzDecoder;
 use super::error::UnpackError;
 use crate::digest::{Digest, Hasher};
 
-const PIECE_BYTES: usize = 256 << 10;
-const PIECES_MAX: usize = 8;
+const CHUNK_BYTES: usize = 256 << 10;
+const CHUNKS_IN_FLIGHT_MAX: usize = 8;
 const COMPRESSED_BUFFER_BYTES: usize = 128 << 10;
 
-type Piece = Result<Vec<u8>, io::Error>;
+type Chunk = Result<Vec<u8>, io::Error>;
 
 /// The sending end.
-pub(crate) struct PieceSender {
-    full: SyncSender<Piece>,
+pub(crate) struct ChunkSender {
+    full: SyncSender<Chunk>,
     empty: Receiver<Vec<u8>>,
 }
 
 /// The receiving end, read as a stream.
-pub(crate) struct PieceReader {
-    full: Receiver<Piece>,
+pub(crate) struct ChunkReader {
+    full: Receiver<Chunk>,
     empty: Sender<Vec<u8>>,
     piece: Vec<u8>,
     position: usize,
 }
 
 /// A channel for decompressed chunks, with at most two megabytes in flight.
-pub(crate) fn pieces() -> (PieceSender, PieceReader) {
-    let (full_sender, full_receiver) = sync_channel(PIECES_MAX);
+pub(crate) fn chunk_channel() -> (ChunkSender, ChunkReader) {
+    let (full_sender, full_receiver) = sync_channel(CHUNKS_IN_FLIGHT_MAX);
     let (empty_sender, empty_receiver) = channel();
-    let sender = PieceSender { full: full_sender, empty: empty_receiver };
-    (sender, PieceReader { full: full_receiver, empty: empty_sender, piece: Vec::new(), position: 0 })
+    let sender = ChunkSender { full: full_sender, empty: empty_receiver };
+    (sender, ChunkReader { full: full_receiver, empty: empty_sender, piece: Vec::new(), position: 0 })
 }
 
 /// What came out of a compressed stream.
@@ -70,14 +70,14 @@ pub(crate) fn decompress<'a>(source: impl Read + 'a) -> Result<(Box<dyn Read + '
 }
 
 /// Decompresses a stream into the channel. An uncompressed stream is hashed only if `always` is set.
-pub(crate) fn decode(source: impl Read, sender: &PieceSender, always: bool) -> Result<Decoded, UnpackError> {
+pub(crate) fn decode(source: impl Read, sender: &ChunkSender, always: bool) -> Result<Decoded, UnpackError> {
     let (mut decoder, is_plain) = decompress(source)?;
     let mut hasher = (always || !is_plain).then(Hasher::new);
     loop {
         let mut piece = sender.empty.try_recv().unwrap_or_default();
-        piece.resize(PIECE_BYTES, 0);
+        piece.resize(CHUNK_BYTES, 0);
         let mut filled = 0;
-        while filled < PIECE_BYTES {
+        while filled < CHUNK_BYTES {
             match decoder.read(&mut piece[filled..]) {
                 Ok(0) => break,
                 Ok(count) => filled += count,
@@ -102,7 +102,7 @@ pub(crate) fn decode(source: impl Read, sender: &PieceSender, always: bool) -> R
     }
 }
 
-impl BufRead for PieceReader {
+impl BufRead for ChunkReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if self.position == self.piece.len() {
             let next = match self.full.recv() {
@@ -123,7 +123,7 @@ impl BufRead for PieceReader {
     }
 }
 
-impl Read for PieceReader {
+impl Read for ChunkReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let available = self.fill_buf()?;
         let count = available.len().min(buffer.len());

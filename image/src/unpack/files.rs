@@ -5,13 +5,13 @@ use std::io::{self, BufRead, Read};
 
 use super::archive::{Archive, Kind};
 use super::error::{UnpackError, display_name};
-use super::write::steps;
+use super::write::path_components;
 
 /// The maximum number of entries read.
 const FILES_MAX: usize = 100_000;
 
 /// An archive of files, one after the other. Reading it reads the data of the file that was listed last.
-pub(crate) struct Files<R> {
+pub(crate) struct ArchiveFiles<R> {
     archive: Archive<R>,
     listed: usize,
 }
@@ -27,9 +27,9 @@ pub(crate) struct ListedFile {
     pub(crate) size: u64,
 }
 
-impl<R: BufRead> Files<R> {
-    pub(crate) fn new(reader: R) -> Files<R> {
-        Files { archive: Archive::new(reader), listed: 0 }
+impl<R: BufRead> ArchiveFiles<R> {
+    pub(crate) fn new(reader: R) -> ArchiveFiles<R> {
+        ArchiveFiles { archive: Archive::new(reader), listed: 0 }
     }
 
     /// The next file, past whatever was not read of the last one.
@@ -41,16 +41,16 @@ impl<R: BufRead> Files<R> {
             }
             let refused =
                 |reason: &str| UnpackError::Refused { entry: display_name(&entry.path), reason: reason.into() };
-            let name = normal(&entry.path).map_err(refused)?;
+            let name = normalize_path(&entry.path).map_err(refused)?;
             let target = match entry.kind {
                 Kind::Directory => continue,
                 Kind::File if entry.sparse.is_some() => return Err(refused("it is sparse")),
                 Kind::File => None,
-                Kind::HardLink => Some(normal(&entry.link).map_err(refused)?),
+                Kind::HardLink => Some(normalize_path(&entry.link).map_err(refused)?),
                 Kind::Symlink => {
                     let directory = name.rsplit_once('/').map_or("", |(directory, _)| directory);
                     let path = [directory.as_bytes(), &entry.link].join(&b'/');
-                    Some(normal(&path).map_err(refused)?)
+                    Some(normalize_path(&path).map_err(refused)?)
                 }
                 Kind::CharacterDevice | Kind::BlockDevice | Kind::Fifo => {
                     return Err(refused("it is not a regular file"));
@@ -62,7 +62,7 @@ impl<R: BufRead> Files<R> {
     }
 }
 
-impl<R: BufRead> Read for Files<R> {
+impl<R: BufRead> Read for ArchiveFiles<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut filled = 0;
         let read = self.archive.read_data(buffer.len() as u64, |piece| {
@@ -81,11 +81,11 @@ impl<R: BufRead> Read for Files<R> {
 /// Whether these first bytes of a file start a tar archive, compressed or not. One header is enough.
 pub(crate) fn is_archive(start: &[u8]) -> bool {
     match super::decompress(start) {
-        Ok((_, is_plain)) => !is_plain || Archive::new(start).header().is_ok(),
+        Ok((_, is_plain)) => !is_plain || Archive::new(start).read_header().is_ok(),
         Err(_) => true,
     }
 }
 
-fn normal(path: &[u8]) -> Result<String, &'static str> {
-    String::from_utf8(steps(path)?.join(&b'/')).map_err(|_| "its name is not valid UTF-8")
+fn normalize_path(path: &[u8]) -> Result<String, &'static str> {
+    String::from_utf8(path_components(path)?.join(&b'/')).map_err(|_| "its name is not valid UTF-8")
 }

@@ -24,8 +24,8 @@ mod write;
 
 pub use error::UnpackError;
 
-pub(crate) use decompress::{Decoded, PieceReader, decode, decompress, pieces};
-pub(crate) use files::{Files, ListedFile, is_archive};
+pub(crate) use decompress::{ChunkReader, Decoded, chunk_channel, decode, decompress};
+pub(crate) use files::{ArchiveFiles, ListedFile, is_archive};
 pub(crate) use write::unpack;
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ pub(super) struct Sparse {
 
 impl Sparse {
     /// Takes one record; `key` comes after `GNU.sparse.`.
-    pub(super) fn record(&mut self, key: &[u8], value: &[u8]) -> Result<(), UnpackError> {
+    pub(super) fn apply_record(&mut self, key: &[u8], value: &[u8]) -> Result<(), UnpackError> {
         let number = |value: &[u8]| ascii_number(value).ok_or_else(|| malformed("a sparse file's map is not numeric"));
         match key {
             b"major" => self.version[0] = Some(number(value)?),
@@ -66,7 +66,7 @@ impl Sparse {
 
     /// The map that is among the records.
     pub(super) fn runs(&self) -> Result<Runs, UnpackError> {
-        let runs = pairs(&self.map)?;
+        let runs = runs_from_numbers(&self.map)?;
         match self.parts {
             Some(parts) if parts != runs.len() as u64 => {
                 Err(malformed("a sparse file's map does not have its declared length"))
@@ -85,7 +85,7 @@ pub(super) struct MapReader {
 
 impl MapReader {
     /// Consumes one block. Returns the map once it is complete; the rest of its last block is padding.
-    pub(super) fn block(&mut self, block: &[u8]) -> Result<Option<Runs>, UnpackError> {
+    pub(super) fn feed_block(&mut self, block: &[u8]) -> Result<Option<Runs>, UnpackError> {
         for byte in block {
             if *byte != b'\n' {
                 self.digits.push(*byte);
@@ -93,10 +93,12 @@ impl MapReader {
             }
             let number = ascii_number(&std::mem::take(&mut self.digits));
             self.numbers.push(number.ok_or_else(|| malformed("a sparse file's map is not numeric"))?);
-            let parts =
-                usize::try_from(self.numbers[0]).ok().filter(|parts| *parts <= RUNS_MAX).ok_or_else(too_many)?;
+            let parts = usize::try_from(self.numbers[0])
+                .ok()
+                .filter(|parts| *parts <= RUNS_MAX)
+                .ok_or_else(too_many_runs_error)?;
             if self.numbers.len() == 1 + 2 * parts {
-                return pairs(&self.numbers[1..]).map(Some);
+                return runs_from_numbers(&self.numbers[1..]).map(Some);
             }
         }
         // No number is as long as a block.
@@ -107,23 +109,23 @@ impl MapReader {
     }
 }
 
-pub(super) fn too_many() -> UnpackError {
+pub(super) fn too_many_runs_error() -> UnpackError {
     UnpackError::Limit { reason: "a sparse file has too many parts".into() }
 }
 
-fn pairs(numbers: &[u64]) -> Result<Runs, UnpackError> {
+fn runs_from_numbers(numbers: &[u64]) -> Result<Runs, UnpackError> {
     let (pairs, rest) = numbers.as_chunks::<2>();
     if !rest.is_empty() {
         return Err(malformed("the records of a sparse file are out of order"));
     }
     if pairs.len() > RUNS_MAX {
-        return Err(too_many());
+        return Err(too_many_runs_error());
     }
     Ok(pairs.iter().map(|[offset, length]| (*offset, *length)).collect())
 }
 
 /// Refuses parts that overlap, lie beyond the file's end, or are not what is `stored`.
-pub(super) fn check(runs: &Runs, size: u64, stored: u64) -> Result<(), UnpackError> {
+pub(super) fn validate_runs(runs: &Runs, size: u64, stored: u64) -> Result<(), UnpackError> {
     let mut end = 0_u64;
     let mut total = 0_u64;
     for (offset, length) in runs {

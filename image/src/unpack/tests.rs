@@ -512,7 +512,7 @@ fn damaged_archives_are_refused() {
 
 /// Runs the decompressing thread and the writing one as a pull does.
 fn decode_all(compressed: &[u8]) -> (Result<Decoded, UnpackError>, Vec<u8>) {
-    let (sender, mut reader) = pieces();
+    let (sender, mut reader) = chunk_channel();
     std::thread::scope(|scope| {
         let decoding = scope.spawn(move || {
             let result = decode(compressed, &sender, false);
@@ -555,7 +555,7 @@ fn compression_is_recognised_by_content() {
 #[test]
 fn a_reader_that_gives_up_stops_the_decompression() {
     let bomb = gzip(&vec![0; 64 << 20]);
-    let (sender, reader) = pieces();
+    let (sender, reader) = chunk_channel();
     drop(reader);
     assert_eq!(decode(bomb.as_slice(), &sender, false).unwrap(), Decoded::Abandoned);
 }

@@ -54,7 +54,7 @@ impl Tree {
     }
 
     /// The names from the root to the directory that was walked to last.
-    pub(super) fn position(&self) -> Vec<u8> {
+    pub(super) fn current_path(&self) -> Vec<u8> {
         let mut path = Vec::new();
         for (name, _) in &self.stack {
             path.extend_from_slice(name);
@@ -79,7 +79,7 @@ impl Tree {
             }
             let opened = match self.open_child(&name) {
                 Err(Errno::NOENT) if create => {
-                    fs::mkdirat(self.top(), name.as_slice(), Mode::from_raw_mode(0o755))?;
+                    fs::mkdirat(self.current_directory(), name.as_slice(), Mode::from_raw_mode(0o755))?;
                     let made = self.open_child(&name)?;
                     // Ignore the process's umask.
                     fs::fchmod(&made, Mode::from_raw_mode(0o755))?;
@@ -93,25 +93,25 @@ impl Tree {
                 Err(Errno::NOENT) => return Err(WalkError::Missing),
                 Err(Errno::NOTDIR | Errno::LOOP) => {
                     links += 1;
-                    self.follow(&name, links, &mut pending)?;
+                    self.follow_symlink(&name, links, &mut pending)?;
                 }
                 Err(errno) => return Err(errno.into()),
             }
         }
-        Ok(self.top())
+        Ok(self.current_directory())
     }
 
-    fn top(&self) -> BorrowedFd<'_> {
+    fn current_directory(&self) -> BorrowedFd<'_> {
         self.stack.last().map_or(self.root.as_fd(), |(_, directory)| directory.as_fd())
     }
 
     fn open_child(&self, name: &[u8]) -> Result<OwnedFd, Errno> {
-        fs::openat(self.top(), name, directory_flags(), Mode::empty())
+        fs::openat(self.current_directory(), name, directory_flags(), Mode::empty())
     }
 
     /// Prepends a symlink's target to the remaining path components.
-    fn follow(&mut self, name: &[u8], links: usize, pending: &mut VecDeque<Vec<u8>>) -> Result<(), WalkError> {
-        let target = match fs::readlinkat(self.top(), name, Vec::new()) {
+    fn follow_symlink(&mut self, name: &[u8], links: usize, pending: &mut VecDeque<Vec<u8>>) -> Result<(), WalkError> {
+        let target = match fs::readlinkat(self.current_directory(), name, Vec::new()) {
             Ok(target) => target.into_bytes(),
             Err(Errno::INVAL) => {
                 return Err(WalkError::NotDirectory(String::from_utf8_lossy(name).into_owned()));

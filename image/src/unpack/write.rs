@@ -40,7 +40,7 @@ pub(crate) fn unpack(reader: impl BufRead, root: &Path) -> Result<u64, UnpackErr
     let tree = Tree::open(root).map_err(opening)?;
     let mut writer = Writer {
         tree,
-        owners: Owners::here(),
+        owners: Owners::detect(),
         opaque: overlay::opaque_attribute(),
         directories: Vec::new(),
         names_bytes: 0,
@@ -54,7 +54,7 @@ pub(crate) fn unpack(reader: impl BufRead, root: &Path) -> Result<u64, UnpackErr
         if entries > ENTRIES_MAX {
             return Err(UnpackError::Limit { reason: format!("it has more than {ENTRIES_MAX} entries") });
         }
-        writer.entry(&mut archive, &entry)?;
+        writer.write_entry(&mut archive, &entry)?;
     }
     archive.finish(PADDING_BYTES_MAX)?;
     writer.finish()
@@ -70,11 +70,11 @@ enum Owners {
 }
 
 impl Owners {
-    fn here() -> Self {
+    fn detect() -> Self {
         if IdMap::of_users().is_single() { Self::Caller } else { Self::Named }
     }
 
-    fn of(self, entry: &Entry) -> (Option<Uid>, Option<Gid>) {
+    fn ids_for(self, entry: &Entry) -> (Option<Uid>, Option<Gid>) {
         match self {
             Self::Named => (Some(Uid::from_raw(entry.uid)), Some(Gid::from_raw(entry.gid))),
             Self::Caller => (None, None),
@@ -95,7 +95,7 @@ struct Writer {
 }
 
 /// Splits a name into path components; `..` is resolved lexically and may not go above the root.
-pub(super) fn steps(name: &[u8]) -> Result<Vec<&[u8]>, &'static str> {
+pub(super) fn path_components(name: &[u8]) -> Result<Vec<&[u8]>, &'static str> {
     if name.contains(&0) {
         return Err("its name contains a zero byte");
     }
@@ -116,59 +116,59 @@ pub(super) fn steps(name: &[u8]) -> Result<Vec<&[u8]>, &'static str> {
     Ok(steps)
 }
 
-fn escape(name: &[u8], reason: impl Into<String>) -> UnpackError {
+fn escape_error(name: &[u8], reason: impl Into<String>) -> UnpackError {
     UnpackError::Escape { entry: display_name(name), reason: reason.into() }
 }
 
-fn refused(name: &[u8], reason: impl Into<String>) -> UnpackError {
+fn rejected_entry_error(name: &[u8], reason: impl Into<String>) -> UnpackError {
     UnpackError::Refused { entry: display_name(name), reason: reason.into() }
 }
 
 fn walk_error(name: &[u8], error: WalkError) -> UnpackError {
     match error {
-        WalkError::Escape(reason) => escape(name, reason),
-        WalkError::NotDirectory(step) => refused(name, format!("{step:?} on its way is not a directory")),
-        WalkError::Missing => refused(name, "a directory on its way is missing"),
+        WalkError::Escape(reason) => escape_error(name, reason),
+        WalkError::NotDirectory(step) => rejected_entry_error(name, format!("{step:?} on its way is not a directory")),
+        WalkError::Missing => rejected_entry_error(name, "a directory on its way is missing"),
         WalkError::Io(source) => UnpackError::Write { operation: "walk to", entry: display_name(name), source },
     }
 }
 
 impl Writer {
-    fn entry(&mut self, archive: &mut Archive<impl BufRead>, entry: &Entry) -> Result<(), UnpackError> {
-        let path = steps(&entry.path).map_err(|reason| escape(&entry.path, reason))?;
+    fn write_entry(&mut self, archive: &mut Archive<impl BufRead>, entry: &Entry) -> Result<(), UnpackError> {
+        let path = path_components(&entry.path).map_err(|reason| escape_error(&entry.path, reason))?;
         let Some((name, parents)) = path.split_last() else {
-            return self.root(entry);
+            return self.write_root(entry);
         };
         if name.starts_with(WHITEOUT_PREFIX) {
-            return self.whiteout(entry, parents, name);
+            return self.write_whiteout(entry, parents, name);
         }
         let is_link_source = *parents == [AUFS_LINKS] && entry.kind == Kind::File;
         if !is_link_source && parents.iter().any(|step| step.starts_with(AUFS_PREFIX)) {
             return Ok(());
         }
         match entry.kind {
-            Kind::Directory => self.directory(entry, parents, name),
-            Kind::File => self.file(archive, entry, parents, name),
-            Kind::HardLink => self.hard_link(entry, parents, name),
-            Kind::Symlink => self.symlink(entry, parents, name),
-            Kind::CharacterDevice | Kind::BlockDevice | Kind::Fifo => self.special(entry, parents, name),
+            Kind::Directory => self.write_directory(entry, parents, name),
+            Kind::File => self.write_file(archive, entry, parents, name),
+            Kind::HardLink => self.write_hard_link(entry, parents, name),
+            Kind::Symlink => self.write_symlink(entry, parents, name),
+            Kind::CharacterDevice | Kind::BlockDevice | Kind::Fifo => self.write_special_file(entry, parents, name),
         }
     }
 
     /// The entry `./`: attributes of the root itself.
-    fn root(&mut self, entry: &Entry) -> Result<(), UnpackError> {
+    fn write_root(&mut self, entry: &Entry) -> Result<(), UnpackError> {
         if entry.kind != Kind::Directory {
-            return Err(escape(&entry.path, "it would replace the root"));
+            return Err(escape_error(&entry.path, "it would replace the root"));
         }
-        apply(self.tree.root(), entry, self.owners)?;
-        self.remember(Vec::new(), entry)
+        apply_metadata(self.tree.root(), entry, self.owners)?;
+        self.defer_directory_mtime(Vec::new(), entry)
     }
 
     fn walk(&mut self, entry: &Entry, parents: &[&[u8]]) -> Result<BorrowedFd<'_>, UnpackError> {
         self.tree.walk(parents, true).map_err(|error| walk_error(&entry.path, error))
     }
 
-    fn whiteout(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
+    fn write_whiteout(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
         let opaque = self.opaque;
         if name == OPAQUE_MARKER {
             let parent = self.walk(entry, parents)?;
@@ -180,7 +180,7 @@ impl Writer {
             return Ok(());
         }
         if hidden.is_empty() || hidden == b"." || hidden == b".." {
-            return Err(escape(&entry.path, "it would remove what is not an entry of its directory"));
+            return Err(escape_error(&entry.path, "it would remove what is not an entry of its directory"));
         }
         let parent = self.walk(entry, parents)?;
         match fs::mknodat(parent, hidden, FileType::CharacterDevice, Mode::empty(), 0) {
@@ -190,11 +190,11 @@ impl Writer {
                 Ok(directory) => set_opaque(directory.as_fd(), entry, opaque),
                 Err(_) => Ok(()),
             },
-            Err(errno) => Err(self.failed("create the whiteout of", entry, errno)),
+            Err(errno) => Err(self.write_or_disk_full_error("create the whiteout of", entry, errno)),
         }
     }
 
-    fn directory(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
+    fn write_directory(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
         let parent = self.walk(entry, parents)?;
         let directory = match make_directory(parent, name) {
             Ok((directory, opaque)) => {
@@ -203,15 +203,15 @@ impl Writer {
                 }
                 directory
             }
-            Err(errno) => return Err(self.failed("create", entry, errno)),
+            Err(errno) => return Err(self.write_or_disk_full_error("create", entry, errno)),
         };
-        apply(directory.as_fd(), entry, self.owners)?;
-        let mut path = self.tree.position();
+        apply_metadata(directory.as_fd(), entry, self.owners)?;
+        let mut path = self.tree.current_path();
         path.extend_from_slice(name);
-        self.remember(path, entry)
+        self.defer_directory_mtime(path, entry)
     }
 
-    fn remember(&mut self, path: Vec<u8>, entry: &Entry) -> Result<(), UnpackError> {
+    fn defer_directory_mtime(&mut self, path: Vec<u8>, entry: &Entry) -> Result<(), UnpackError> {
         self.names_bytes += path.len() + 1;
         if self.names_bytes > DIRECTORY_NAMES_BYTES_MAX {
             return Err(UnpackError::Limit { reason: "it has too many directories".into() });
@@ -220,7 +220,7 @@ impl Writer {
         Ok(())
     }
 
-    fn file(
+    fn write_file(
         &mut self,
         archive: &mut Archive<impl BufRead>,
         entry: &Entry,
@@ -230,26 +230,27 @@ impl Writer {
         let parent = self.walk(entry, parents)?;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let create = || fs::openat(parent, name, flags, Mode::from_raw_mode(0o600));
-        let file = match replacing(parent, name, create) {
+        let file = match create_or_replace(parent, name, create) {
             Ok(file) => file,
-            Err(errno) => return Err(self.failed("create", entry, errno)),
+            Err(errno) => return Err(self.write_or_disk_full_error("create", entry, errno)),
         };
         match &entry.sparse {
-            None => self.copy(archive, entry, &file, entry.size)?,
+            None => self.copy_data(archive, entry, &file, entry.size)?,
             Some(runs) => {
                 for (offset, length) in runs {
                     let sought = fs::seek(&file, fs::SeekFrom::Start(*offset));
-                    sought.map_err(|errno| self.failed("write", entry, errno))?;
-                    self.copy(archive, entry, &file, *length)?;
+                    sought.map_err(|errno| self.write_or_disk_full_error("write", entry, errno))?;
+                    self.copy_data(archive, entry, &file, *length)?;
                 }
-                fs::ftruncate(&file, entry.size).map_err(|errno| self.failed("write", entry, errno))?;
+                fs::ftruncate(&file, entry.size)
+                    .map_err(|errno| self.write_or_disk_full_error("write", entry, errno))?;
             }
         }
-        apply(file.as_fd(), entry, self.owners)?;
-        fs::futimens(&file, &times(entry.mtime)).map_err(|errno| write_error("set the times of", entry, errno))
+        apply_metadata(file.as_fd(), entry, self.owners)?;
+        fs::futimens(&file, &to_timestamps(entry.mtime)).map_err(|errno| write_error("set the times of", entry, errno))
     }
 
-    fn copy(
+    fn copy_data(
         &mut self,
         archive: &mut Archive<impl BufRead>,
         entry: &Entry,
@@ -266,7 +267,7 @@ impl Writer {
                 match rustix::io::write(file, piece) {
                     Ok(count) => piece = &piece[count..],
                     Err(Errno::INTR) => {}
-                    Err(errno) => return Err(self.failed("write", entry, errno)),
+                    Err(errno) => return Err(self.write_or_disk_full_error("write", entry, errno)),
                 }
             }
             Ok(())
@@ -274,7 +275,7 @@ impl Writer {
     }
 
     fn check_space(&self, entry: &Entry) -> Result<(), UnpackError> {
-        let Some((available, total)) = self.space() else { return Ok(()) };
+        let Some((available, total)) = self.disk_space() else { return Ok(()) };
         if available < (total / RESERVE_PART).min(RESERVE_BYTES_MAX) {
             return Err(UnpackError::DiskFull { entry: display_name(&entry.path), available });
         }
@@ -282,31 +283,32 @@ impl Writer {
     }
 
     /// Free and total space, in bytes. File systems without a size of their own report none.
-    fn space(&self) -> Option<(u64, u64)> {
+    fn disk_space(&self) -> Option<(u64, u64)> {
         let status = fs::fstatvfs(self.tree.root()).ok()?;
         let bytes = |blocks: u64| blocks.saturating_mul(status.f_frsize);
         (status.f_blocks > 0).then(|| (bytes(status.f_bavail), bytes(status.f_blocks)))
     }
 
-    fn failed(&self, operation: &'static str, entry: &Entry, errno: Errno) -> UnpackError {
+    fn write_or_disk_full_error(&self, operation: &'static str, entry: &Entry, errno: Errno) -> UnpackError {
         if matches!(errno, Errno::NOSPC | Errno::DQUOT) {
-            let available = self.space().map_or(0, |(available, _)| available);
+            let available = self.disk_space().map_or(0, |(available, _)| available);
             return UnpackError::DiskFull { entry: display_name(&entry.path), available };
         }
         write_error(operation, entry, errno)
     }
 
-    fn hard_link(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
+    fn write_hard_link(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
         let target = || format!("its hard link target {:?}", display_name(&entry.link));
-        let path = steps(&entry.link).map_err(|_| escape(&entry.path, target() + " is above the root"))?;
+        let path =
+            path_components(&entry.link).map_err(|_| escape_error(&entry.path, target() + " is above the root"))?;
         let Some((target_name, target_parents)) = path.split_last() else {
-            return Err(refused(&entry.path, target() + " is the root"));
+            return Err(rejected_entry_error(&entry.path, target() + " is the root"));
         };
-        let missing = || escape(&entry.path, target() + " is not in the layer");
+        let missing = || escape_error(&entry.path, target() + " is not in the layer");
         let target_parent = match self.tree.walk(target_parents, false) {
             Ok(parent) => parent.try_clone_to_owned(),
             Err(WalkError::Missing | WalkError::NotDirectory(_)) => return Err(missing()),
-            Err(WalkError::Escape(reason)) => return Err(escape(&entry.path, format!("{}: {reason}", target()))),
+            Err(WalkError::Escape(reason)) => return Err(escape_error(&entry.path, format!("{}: {reason}", target()))),
             Err(error) => return Err(walk_error(&entry.path, error)),
         };
         let failed = |source| UnpackError::Write { operation: "link", entry: display_name(&entry.path), source };
@@ -318,28 +320,28 @@ impl Writer {
         };
         let Some(found) = identity(target_parent.as_fd(), target_name) else { return Err(missing()) };
         if FileType::from_raw_mode(found.2) == FileType::Directory {
-            return Err(refused(&entry.path, target() + " is a directory"));
+            return Err(rejected_entry_error(&entry.path, target() + " is a directory"));
         }
         if identity(parent, name) == Some(found) {
             return Ok(());
         }
         let link = || fs::linkat(&target_parent, *target_name, parent, name, AtFlags::empty());
-        replacing(parent, name, link).map_err(|errno| self.failed("link", entry, errno))
+        create_or_replace(parent, name, link).map_err(|errno| self.write_or_disk_full_error("link", entry, errno))
     }
 
-    fn symlink(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
+    fn write_symlink(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
         let owners = self.owners;
         if entry.link.contains(&0) || entry.link.is_empty() || entry.link.len() > PATH_BYTES_MAX {
-            return Err(refused(&entry.path, "its target is empty, too long, or contains a zero byte"));
+            return Err(rejected_entry_error(&entry.path, "its target is empty, too long, or contains a zero byte"));
         }
         let parent = self.walk(entry, parents)?;
-        let made = replacing(parent, name, || fs::symlinkat(entry.link.as_slice(), parent, name))
+        let made = create_or_replace(parent, name, || fs::symlinkat(entry.link.as_slice(), parent, name))
             .and_then(|()| chown(parent, name, entry, owners))
-            .and_then(|()| fs::utimensat(parent, name, &times(entry.mtime), AtFlags::SYMLINK_NOFOLLOW));
-        made.map_err(|errno| self.failed("create", entry, errno))
+            .and_then(|()| fs::utimensat(parent, name, &to_timestamps(entry.mtime), AtFlags::SYMLINK_NOFOLLOW));
+        made.map_err(|errno| self.write_or_disk_full_error("create", entry, errno))
     }
 
-    fn special(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
+    fn write_special_file(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
         let owners = self.owners;
         let parent = self.walk(entry, parents)?;
         let kind = match entry.kind {
@@ -349,7 +351,7 @@ impl Writer {
         };
         let device = fs::makedev(entry.device.0, entry.device.1);
         let mode = Mode::from_raw_mode(entry.mode);
-        let made = replacing(parent, name, || fs::mknodat(parent, name, kind, Mode::empty(), device));
+        let made = create_or_replace(parent, name, || fs::mknodat(parent, name, kind, Mode::empty(), device));
         if made == Err(Errno::PERM) && kind != FileType::Fifo {
             // In a user namespace devices cannot be made; images carry them without needing them.
             tracing::debug!(entry = %display_name(&entry.path), "skipping device node: not permitted");
@@ -357,8 +359,8 @@ impl Writer {
         }
         made.and_then(|()| chown(parent, name, entry, owners))
             .and_then(|()| fs::chmodat(parent, name, mode, AtFlags::empty()))
-            .and_then(|()| fs::utimensat(parent, name, &times(entry.mtime), AtFlags::SYMLINK_NOFOLLOW))
-            .map_err(|errno| self.failed("create", entry, errno))
+            .and_then(|()| fs::utimensat(parent, name, &to_timestamps(entry.mtime), AtFlags::SYMLINK_NOFOLLOW))
+            .map_err(|errno| self.write_or_disk_full_error("create", entry, errno))
     }
 
     /// Removes what was only there to be linked to, and sets the times of directories.
@@ -371,11 +373,13 @@ impl Writer {
         for (path, mtime) in std::mem::take(&mut self.directories) {
             let steps: Vec<&[u8]> = path.split(|byte| *byte == b'/').filter(|step| !step.is_empty()).collect();
             match self.tree.walk(&steps, false) {
-                Ok(directory) => fs::futimens(directory, &times(mtime)).map_err(|errno| UnpackError::Write {
-                    operation: "set the times of",
-                    entry: display_name(&path),
-                    source: errno.into(),
-                })?,
+                Ok(directory) => {
+                    fs::futimens(directory, &to_timestamps(mtime)).map_err(|errno| UnpackError::Write {
+                        operation: "set the times of",
+                        entry: display_name(&path),
+                        source: errno.into(),
+                    })?
+                }
                 // A later entry of the archive took its place.
                 Err(WalkError::Missing | WalkError::NotDirectory(_) | WalkError::Escape(_)) => {}
                 Err(error) => return Err(walk_error(&path, error)),
@@ -386,11 +390,11 @@ impl Writer {
 }
 
 fn write_error(operation: &'static str, entry: &Entry, errno: Errno) -> UnpackError {
-    UnpackError::Write { operation, entry: display_name(&entry.path), source: explained(entry, errno) }
+    UnpackError::Write { operation, entry: display_name(&entry.path), source: explain_unmapped_owner(entry, errno) }
 }
 
 /// The kernel returns only EINVAL for an owner that is not mapped in the user namespace; this explains it.
-fn explained(entry: &Entry, errno: Errno) -> io::Error {
+fn explain_unmapped_owner(entry: &Entry, errno: Errno) -> io::Error {
     let is_known = || IdMap::of_users().contains(entry.uid) && IdMap::of_groups().contains(entry.gid);
     if errno != Errno::INVAL || is_known() {
         return errno.into();
@@ -402,7 +406,7 @@ fn explained(entry: &Entry, errno: Errno) -> io::Error {
 }
 
 /// Runs `make`; if the name exists, removes that entry and tries again.
-fn replacing<T>(parent: BorrowedFd<'_>, name: &[u8], make: impl Fn() -> Result<T, Errno>) -> Result<T, Errno> {
+fn create_or_replace<T>(parent: BorrowedFd<'_>, name: &[u8], make: impl Fn() -> Result<T, Errno>) -> Result<T, Errno> {
     match make() {
         Err(Errno::EXIST) => {
             tree::remove(parent, name)?;
@@ -443,15 +447,15 @@ fn set_opaque(directory: BorrowedFd<'_>, entry: &Entry, attribute: &str) -> Resu
 }
 
 fn chown(parent: BorrowedFd<'_>, name: &[u8], entry: &Entry, owners: Owners) -> Result<(), Errno> {
-    let (uid, gid) = owners.of(entry);
+    let (uid, gid) = owners.ids_for(entry);
     fs::chownat(parent, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)
 }
 
 /// Owner, attributes and mode of an open file or directory.
-fn apply(file: BorrowedFd<'_>, entry: &Entry, owners: Owners) -> Result<(), UnpackError> {
-    let (uid, gid) = owners.of(entry);
+fn apply_metadata(file: BorrowedFd<'_>, entry: &Entry, owners: Owners) -> Result<(), UnpackError> {
+    let (uid, gid) = owners.ids_for(entry);
     fs::fchown(file, uid, gid).map_err(|errno| write_error("set the owner of", entry, errno))?;
-    for (name, value) in entry.xattrs.iter().filter(|(name, _)| is_kept(name)) {
+    for (name, value) in entry.xattrs.iter().filter(|(name, _)| is_allowed_xattr(name)) {
         match fs::fsetxattr(file, name.as_slice(), value, XattrFlags::empty()) {
             // Not every file system has every attribute, and images are usable without.
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::PERM) => {}
@@ -463,12 +467,12 @@ fn apply(file: BorrowedFd<'_>, entry: &Entry, owners: Owners) -> Result<(), Unpa
 
 /// Which extended attributes an image may set. The others affect the host, not the container: `trusted.overlay.*` would
 /// expose other host directories, and labels are set at mount time.
-fn is_kept(name: &[u8]) -> bool {
+fn is_allowed_xattr(name: &[u8]) -> bool {
     let kept = name == b"security.capability" || name.starts_with(b"user.") || name.starts_with(b"system.posix_acl_");
     kept && !name.starts_with(b"user.overlay.") && !name.contains(&0)
 }
 
-fn times((seconds, nanoseconds): (i64, u32)) -> Timestamps {
+fn to_timestamps((seconds, nanoseconds): (i64, u32)) -> Timestamps {
     let time = Timespec { tv_sec: seconds, tv_nsec: nanoseconds.into() };
     Timestamps { last_access: time, last_modification: time }
 }

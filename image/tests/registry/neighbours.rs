@@ -57,7 +57,7 @@ async fn what_a_neighbour_has_no_registry_is_asked_for() {
     let (first, second) = (store(), store());
     let reference = registry.reference("app");
     let image = pull(&first.store, &reference, &options(), &NoProgress).await.unwrap().digest;
-    assert!(first.store.is_of_registry(&reference).unwrap());
+    assert!(first.store.is_from_registry(&reference).unwrap());
     assert!(own_images(&first.store).unwrap().is_empty(), "others ask the registry");
     registry.forget_seen();
     let pinned = reference.with_digest(image);
@@ -100,15 +100,15 @@ async fn an_image_that_no_registry_has_is_had_by_its_digest() {
     let (first, second) = (store(), store());
     assert_eq!(pin(&first.store, &reference).unwrap(), None);
     load(&first.store, archive.as_slice(), None, None, &NoProgress).unwrap();
-    let loaded = first.store.edition();
+    let loaded = first.store.index_version();
     let own = own_images(&first.store).unwrap();
-    assert_eq!(first.store.edition(), loaded, "only who pins it changes something");
+    assert_eq!(first.store.index_version(), loaded, "only who pins it changes something");
     let pinned = pin(&first.store, &reference).unwrap().unwrap();
-    assert_ne!(first.store.edition(), loaded, "it has another name");
+    assert_ne!(first.store.index_version(), loaded, "it has another name");
     assert_eq!((own.len(), own[0].tag.with_digest(own[0].digest)), (1, pinned.clone()));
     assert_eq!(own[0].platforms[0].architecture, "amd64");
     assert_eq!(own_images(&first.store).unwrap(), own, "it is known by the same digest");
-    assert!(!first.store.is_of_registry(&reference).unwrap(), "it was given that here");
+    assert!(!first.store.is_from_registry(&reference).unwrap(), "it was given that here");
     assert_eq!(pin(&first.store, &pinned).unwrap(), Some(pinned.clone()), "it stays what it is");
     let image = *pinned.digest().unwrap();
     assert!(shared_blob(&first.store, &image, &Digest::of(b"else")).unwrap().is_none());

@@ -38,7 +38,7 @@ pub(super) enum Outcome {
 const HEADER_LENGTH: usize = 12;
 
 /// The raw first question of a message: name, type and class. Questions come first, so the name is not compressed.
-pub(super) fn question(message: &[u8]) -> Option<&[u8]> {
+pub(super) fn raw_question(message: &[u8]) -> Option<&[u8]> {
     let mut end = HEADER_LENGTH;
     loop {
         match *message.get(end)? {
@@ -51,12 +51,12 @@ pub(super) fn question(message: &[u8]) -> Option<&[u8]> {
 }
 
 /// A key that is equal for all requests with the same question.
-pub(super) fn subject(request: &[u8]) -> Vec<u8> {
-    question(request).unwrap_or_default().to_ascii_lowercase()
+pub(super) fn question_key(request: &[u8]) -> Vec<u8> {
+    raw_question(request).unwrap_or_default().to_ascii_lowercase()
 }
 
 /// Whether a response is SERVFAIL, NOTIMP or REFUSED, so that another server may be tried.
-pub(super) fn is_no_help(answer: &[u8]) -> bool {
+pub(super) fn is_server_failure(answer: &[u8]) -> bool {
     const SERVFAIL: u8 = 2;
     const NOTIMP: u8 = 4;
     const REFUSED: u8 = 5;
@@ -64,14 +64,14 @@ pub(super) fn is_no_help(answer: &[u8]) -> bool {
 }
 
 /// Whether a response is NXDOMAIN.
-pub(super) fn denies_name(answer: &[u8]) -> bool {
+pub(super) fn is_nxdomain(answer: &[u8]) -> bool {
     const NXDOMAIN: u8 = 3;
     answer.get(3).is_some_and(|flags| flags & 0xf == NXDOMAIN)
 }
 
 /// Decides on `request`. `turn` rotates shuffled answers: consecutive values spread clients evenly.
-pub(super) fn answer(request: &[u8], zones: &Zones, turn: usize, transport: Transport) -> Outcome {
-    let Ok(message) = Message::from_vec(request) else { return malformed(request) };
+pub(super) fn handle_query(request: &[u8], zones: &Zones, turn: usize, transport: Transport) -> Outcome {
+    let Ok(message) = Message::from_vec(request) else { return format_error_response(request) };
     if message.metadata.message_type != MessageType::Query {
         return Outcome::Drop;
     }
@@ -88,47 +88,47 @@ pub(super) fn answer(request: &[u8], zones: &Zones, turn: usize, transport: Tran
     if query.query_class() != DNSClass::IN || matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR) {
         return reply(&message, ResponseCode::Refused, Vec::new(), transport);
     }
-    match local(query, zones, turn) {
-        Some(records) if records.is_empty() && may_be_others(query, zones) => {
+    match local_records(query, zones, turn) {
+        Some(records) if records.is_empty() && may_have_public_records(query, zones) => {
             match reply(&message, ResponseCode::NoError, records, transport) {
                 Outcome::Reply(own) => Outcome::Forward(message, Some(own)),
                 other => other,
             }
         }
         Some(records) => reply(&message, ResponseCode::NoError, records, transport),
-        None if is_ours(query, zones) => reply(&message, ResponseCode::NXDomain, Vec::new(), transport),
+        None if is_local_only(query, zones) => reply(&message, ResponseCode::NXDomain, Vec::new(), transport),
         None => Outcome::Forward(message, None),
     }
 }
 
 /// Whether a public domain shadowed by a local name may have records of this type, such as MX. Types that resolve to an
 /// address are answered only locally, or clients could reach another host than the container.
-fn may_be_others(query: &Query, zones: &Zones) -> bool {
+fn may_have_public_records(query: &Query, zones: &Zones) -> bool {
     let leads_to_address = matches!(
         query.query_type(),
         RecordType::A | RecordType::AAAA | RecordType::ANY | RecordType::CNAME | RecordType::HTTPS | RecordType::SVCB
     );
     let name = query.name().to_ascii();
-    !leads_to_address && zones.hides_a_domain(name.strip_suffix('.').unwrap_or(&name))
+    !leads_to_address && zones.shadows_public_domain(name.strip_suffix('.').unwrap_or(&name))
 }
 
 /// Whether only the container networks can have an answer, so that the query is not forwarded.
-fn is_ours(query: &Query, zones: &Zones) -> bool {
+fn is_local_only(query: &Query, zones: &Zones) -> bool {
     let name = query.name().to_ascii();
     let name = name.strip_suffix('.').unwrap_or(&name);
     if let Some(address) = reverse_address(name) {
-        return zones.has(address);
+        return zones.contains_address(address);
     }
     // Underscored labels hold attributes of the host name after them (RFC 8552).
     let mut host = name;
     while let Some((_, rest)) = host.split_once('.').filter(|_| host.starts_with('_')) {
         host = rest;
     }
-    zones.is_ours(host) || zones.lookup(host).is_some() && !zones.hides_a_domain(host)
+    zones.is_local_name(host) || zones.lookup(host).is_some() && !zones.shadows_public_domain(host)
 }
 
 /// An error response, for when no upstream server could be queried.
-pub(super) fn failure(request: &Message, code: ResponseCode, transport: Transport) -> Vec<u8> {
+pub(super) fn error_response(request: &Message, code: ResponseCode, transport: Transport) -> Vec<u8> {
     match reply(request, code, Vec::new(), transport) {
         Outcome::Reply(bytes) => bytes,
         _ => Vec::new(),
@@ -136,7 +136,7 @@ pub(super) fn failure(request: &Message, code: ResponseCode, transport: Transpor
 }
 
 /// The records of a local name; empty if it has none of that type; `None` for other names.
-fn local(query: &Query, zones: &Zones, turn: usize) -> Option<Vec<Record>> {
+fn local_records(query: &Query, zones: &Zones, turn: usize) -> Option<Vec<Record>> {
     let name = query.name().to_ascii();
     let name = name.strip_suffix('.').unwrap_or(&name);
     if let Some(address) = reverse_address(name) {
@@ -188,7 +188,7 @@ fn service_port(name: &str) -> Option<(u16, &str)> {
 }
 
 /// The SOA record that sets the negative caching time (RFC 2308, section 3).
-fn authority(query: &Query) -> Option<Record> {
+fn soa_record(query: &Query) -> Option<Record> {
     let server = Name::from_ascii("skep.").ok()?;
     let period = TTL_S.cast_signed();
     Some(record(query, RData::SOA(SOA::new(server.clone(), server, 1, period, period, period, TTL_S))))
@@ -218,7 +218,7 @@ fn reply(request: &Message, code: ResponseCode, records: Vec<Record>, transport:
     // A request with several questions is rejected; echo only the first.
     response.add_queries(request.queries.first().cloned());
     if records.is_empty() && matches!(code, ResponseCode::NoError | ResponseCode::NXDomain) {
-        response.add_authorities(request.queries.first().and_then(authority));
+        response.add_authorities(request.queries.first().and_then(soa_record));
     }
     response.add_answers(records);
     if request.edns.is_some() {
@@ -262,7 +262,7 @@ pub(super) fn payload_limit(request: &Message) -> u16 {
 }
 
 /// FORMERR with the id of an unparsable request, so that the client need not wait; responses are never answered.
-fn malformed(request: &[u8]) -> Outcome {
+fn format_error_response(request: &[u8]) -> Outcome {
     const RESPONSE_BIT: u8 = 0x80;
     match request {
         [high, low, flags, ..] if request.len() >= HEADER_LENGTH && flags & RESPONSE_BIT == 0 => {
@@ -307,7 +307,7 @@ mod tests {
     }
 
     fn ask(zones: &Zones, name: &str, kind: RecordType, turn: usize, transport: Transport) -> Message {
-        match answer(&question(name, kind), zones, turn, transport) {
+        match handle_query(&question(name, kind), zones, turn, transport) {
             Outcome::Reply(bytes) => Message::from_vec(&bytes).unwrap(),
             other => panic!("{name}: {other:?}"),
         }
@@ -335,7 +335,7 @@ mod tests {
         assert!(matches!(&reverse.answers[0].data, RData::PTR(p) if p.0.to_ascii() == "web.app"
             || p.0.to_ascii() == "web.app."));
         assert!(matches!(
-            answer(&question("example.org.", RecordType::A), &zones, 0, Transport::Udp),
+            handle_query(&question("example.org.", RecordType::A), &zones, 0, Transport::Udp),
             Outcome::Forward(_, None)
         ));
         let refused = ask(&zones, "web.", RecordType::AXFR, 0, Transport::Tcp);
@@ -377,7 +377,7 @@ mod tests {
             ("10.in-addr.arpa.", RecordType::SOA),
         ];
         for (name, kind) in others {
-            let outcome = answer(&question(name, kind), &zones, 0, Transport::Udp);
+            let outcome = handle_query(&question(name, kind), &zones, 0, Transport::Udp);
             assert!(matches!(outcome, Outcome::Forward(_, None)), "{name}");
         }
     }
@@ -397,7 +397,7 @@ mod tests {
         for (name, kind) in
             [("Example.org.", RecordType::MX), ("example.org.", RecordType::TXT), ("example.com.", RecordType::TXT)]
         {
-            let outcome = answer(&question(name, kind), &zones, 0, Transport::Udp);
+            let outcome = handle_query(&question(name, kind), &zones, 0, Transport::Udp);
             let Outcome::Forward(_, Some(own)) = outcome else { panic!("{name}: {outcome:?}") };
             let own = Message::from_vec(&own).unwrap();
             assert_eq!((own.metadata.response_code, own.answers.len()), (ResponseCode::NoError, 0), "{name}");
@@ -450,7 +450,7 @@ mod tests {
             let mut edns = Edns::new();
             edns.set_max_payload(1232).set_version(version);
             message.set_edns(edns);
-            match answer(&message.to_vec().unwrap(), &zones, 0, Transport::Udp) {
+            match handle_query(&message.to_vec().unwrap(), &zones, 0, Transport::Udp) {
                 Outcome::Reply(bytes) => Message::from_vec(&bytes).unwrap(),
                 other => panic!("{other:?}"),
             }
@@ -475,7 +475,9 @@ mod tests {
         let mut edns = Edns::new();
         edns.set_max_payload(8192);
         message.set_edns(edns);
-        let Outcome::Reply(bytes) = answer(&message.to_vec().unwrap(), &zones, 0, Transport::Udp) else { panic!() };
+        let Outcome::Reply(bytes) = handle_query(&message.to_vec().unwrap(), &zones, 0, Transport::Udp) else {
+            panic!()
+        };
         let all = Message::from_vec(&bytes).unwrap();
         assert_eq!((all.metadata.truncation, all.answers.len()), (false, 200));
     }
@@ -490,13 +492,13 @@ mod tests {
         let mut many = question("web.", RecordType::A);
         many[4..6].copy_from_slice(&[0xff, 0xff]);
         for bytes in [looped, many] {
-            let Outcome::Reply(bytes) = answer(&bytes, &zones, 0, Transport::Udp) else { panic!() };
+            let Outcome::Reply(bytes) = handle_query(&bytes, &zones, 0, Transport::Udp) else { panic!() };
             assert_eq!(Message::from_vec(&bytes).unwrap().metadata.response_code, ResponseCode::FormErr);
         }
         let mut response = question("web.", RecordType::A);
         response[2] |= 0x80;
-        assert!(matches!(answer(&response, &zones, 0, Transport::Udp), Outcome::Drop));
-        assert!(matches!(answer(&[1, 2, 3], &zones, 0, Transport::Udp), Outcome::Drop));
+        assert!(matches!(handle_query(&response, &zones, 0, Transport::Udp), Outcome::Drop));
+        assert!(matches!(handle_query(&[1, 2, 3], &zones, 0, Transport::Udp), Outcome::Drop));
     }
 
     /// Whatever comes, the answer is to that message, and no longer than it may be.
@@ -518,12 +520,12 @@ mod tests {
         sound.push(several.to_vec().unwrap());
         skep_test_support::fuzz_bytes::each(&sound, |request| {
             for (transport, most) in [(Transport::Udp, UDP_PAYLOAD_MAX), (Transport::Tcp, u16::MAX)] {
-                if let Outcome::Reply(reply) = answer(request, &zones, 3, transport) {
+                if let Outcome::Reply(reply) = handle_query(request, &zones, 3, transport) {
                     assert!(reply.len() <= usize::from(most) && reply[..2] == request[..2], "{reply:?}");
                 }
             }
             // What another server says is looked at, too.
-            let _ = (super::question(request), is_no_help(request));
+            let _ = (super::raw_question(request), is_server_failure(request));
         });
     }
 }

@@ -16,7 +16,7 @@ use skep_common::files::load as load_file;
 use crate::error::Result;
 use crate::files;
 use crate::state::delta_file;
-use crate::state::delta_file::{Amendment, Stamp};
+use crate::state::delta_file::{DeltaEntry, FileStamp};
 
 /// Version of the format that this module writes.
 pub const VERSION: u32 = 1;
@@ -93,12 +93,12 @@ impl RecordFile {
 
     /// Replaces the records of `before` with those of `after`, and returns the changed answers. Addresses that other
     /// owners added to a name remain, as does a name without addresses for which `stays` is true.
-    pub(crate) fn exchange(
+    pub(crate) fn replace_records(
         &mut self,
         before: &Self,
         after: &Self,
         stays: impl Fn(&str) -> bool,
-    ) -> Vec<Amendment<String, Answer>> {
+    ) -> Vec<DeltaEntry<String, Answer>> {
         let names: BTreeSet<&String> = before.records.keys().chain(after.records.keys()).collect();
         let mut changes = Vec::new();
         for name in names {
@@ -119,12 +119,12 @@ impl RecordFile {
                 is_known.then_some(Answer { shuffled: addresses.len() > 1, addresses, alias_of }),
             ));
         }
-        self.amend(changes.clone());
+        self.apply_delta(changes.clone());
         changes
     }
 
     /// Applies a delta.
-    pub(super) fn amend(&mut self, amendments: Vec<Amendment<String, Answer>>) {
+    pub(super) fn apply_delta(&mut self, amendments: Vec<DeltaEntry<String, Answer>>) {
         for (name, answer) in amendments {
             match answer {
                 Some(answer) => self.records.insert(name, answer),
@@ -144,9 +144,9 @@ impl RecordFile {
 /// # Errors
 /// When it cannot be read, or is not a record file.
 pub fn load(path: &Path) -> Result<Option<RecordFile>> {
-    let stamp = Stamp::of(path);
+    let stamp = FileStamp::from_path(path);
     let Some(mut file) = load_file::<RecordFile>(path)? else { return Ok(None) };
-    file.amend(delta_file::amendments(path, stamp)?);
+    file.apply_delta(delta_file::read_delta_entries(path, stamp)?);
     Ok(Some(file))
 }
 
@@ -155,7 +155,7 @@ pub fn load(path: &Path) -> Result<Option<RecordFile>> {
 /// # Errors
 /// When it cannot be written.
 pub fn store(path: &Path, file: &RecordFile) -> Result<()> {
-    files::store_news(path, file)
+    files::store_if_changed(path, file)
 }
 
 #[cfg(test)]

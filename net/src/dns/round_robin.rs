@@ -6,19 +6,19 @@ use std::collections::HashMap;
 use super::answer::{self, Transport};
 
 /// The maximum number of counters; beyond it all are reset.
-const KEPT_MAX: usize = 256;
+const COUNTERS_MAX: usize = 256;
 
 /// How often each was asked.
 #[derive(Debug, Default)]
-pub(super) struct Turns(HashMap<(Vec<u8>, Transport), usize>);
+pub(super) struct RoundRobin(HashMap<(Vec<u8>, Transport), usize>);
 
-impl Turns {
+impl RoundRobin {
     /// Increments and returns the counter of this question and transport, which starts at `first`.
     pub(super) fn next(&mut self, request: &[u8], transport: Transport, first: impl FnOnce() -> usize) -> usize {
-        if self.0.len() > KEPT_MAX {
+        if self.0.len() > COUNTERS_MAX {
             self.0.clear();
         }
-        let turn = self.0.entry((answer::subject(request), transport)).or_insert_with(first);
+        let turn = self.0.entry((answer::question_key(request), transport)).or_insert_with(first);
         *turn = turn.wrapping_add(1);
         *turn
     }

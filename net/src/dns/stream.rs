@@ -47,7 +47,7 @@ impl Stream {
 
     /// What is kept of both directions, in octets.
     #[cfg(test)]
-    pub(super) fn held(&self) -> usize {
+    pub(super) fn buffered_bytes(&self) -> usize {
         self.incoming.len() + self.outgoing.len()
     }
 

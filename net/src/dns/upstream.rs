@@ -13,9 +13,9 @@ use crate::model::names;
 /// After this many timeouts for a question, a server is tried last for it. A single datagram may just be lost.
 const MISSES_MAX: u32 = 2;
 /// At this interval such a server is tried in its normal position again.
-const TRIALS_APART: Duration = Duration::from_secs(5);
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of tracked questions; beyond it all are reset.
-const KEPT_MAX: usize = 256;
+const TRACKED_MAX: usize = 256;
 
 /// Where non-local names are forwarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,7 +37,7 @@ impl Upstream {
             Self::Servers(servers) => {
                 servers.iter().copied().filter(|server| server.ip() != names::RESOLVER).take(SERVERS_MAX).collect()
             }
-            Self::ResolvConf(path) => read(path),
+            Self::ResolvConf(path) => read_name_servers(path),
         }
     }
 }
@@ -45,31 +45,31 @@ impl Upstream {
 /// Timeouts by server and question: their count, and when to probe the server again. A timeout for one name says
 /// nothing about another, which the next server may not know or may resolve differently.
 #[derive(Debug, Default)]
-pub(super) struct Silence(BTreeMap<(SocketAddr, Vec<u8>), (u32, Instant)>);
+pub(super) struct UpstreamHealth(BTreeMap<(SocketAddr, Vec<u8>), (u32, Instant)>);
 
-impl Silence {
+impl UpstreamHealth {
     /// A server has not answered a request in time.
-    pub(super) fn missed(&mut self, server: SocketAddr, request: &[u8], now: Instant) {
-        if self.0.len() > KEPT_MAX {
+    pub(super) fn record_timeout(&mut self, server: SocketAddr, request: &[u8], now: Instant) {
+        if self.0.len() > TRACKED_MAX {
             self.0.clear();
         }
-        let (misses, trial) = self.0.entry((server, answer::subject(request))).or_insert((0, now));
-        (*misses, *trial) = (misses.saturating_add(1), now + TRIALS_APART);
+        let (misses, trial) = self.0.entry((server, answer::question_key(request))).or_insert((0, now));
+        (*misses, *trial) = (misses.saturating_add(1), now + PROBE_INTERVAL);
     }
 
     /// Records that a server responded.
-    pub(super) fn heard(&mut self, server: SocketAddr, request: &[u8]) {
-        self.0.remove(&(server, answer::subject(request)));
+    pub(super) fn record_response(&mut self, server: SocketAddr, request: &[u8]) {
+        self.0.remove(&(server, answer::question_key(request)));
     }
 
     /// Orders the servers, unresponsive ones last. Otherwise a busy client would wait for a dead server each time and
     /// exhaust the limit of queries in flight.
-    pub(super) fn in_order(&mut self, servers: Vec<SocketAddr>, request: &[u8], now: Instant) -> Vec<SocketAddr> {
-        let has_turn = |server: &SocketAddr| match self.0.get_mut(&(*server, answer::subject(request))) {
+    pub(super) fn order_servers(&mut self, servers: Vec<SocketAddr>, request: &[u8], now: Instant) -> Vec<SocketAddr> {
+        let has_turn = |server: &SocketAddr| match self.0.get_mut(&(*server, answer::question_key(request))) {
             Some((misses, _)) if *misses < MISSES_MAX => true,
             Some((_, trial)) if now < *trial => false,
             Some((_, trial)) => {
-                *trial = now + TRIALS_APART;
+                *trial = now + PROBE_INTERVAL;
                 true
             }
             None => true,
@@ -80,12 +80,12 @@ impl Silence {
     }
 }
 
-fn read(path: &Path) -> Vec<SocketAddr> {
-    std::fs::read_to_string(path).map(|text| known(&text)).unwrap_or_default()
+fn read_name_servers(path: &Path) -> Vec<SocketAddr> {
+    std::fs::read_to_string(path).map(|text| parse_name_servers(&text)).unwrap_or_default()
 }
 
 /// The name servers of a resolv.conf(5). 127.0.0.11 may be among them, where this machine is a container itself.
-fn known(text: &str) -> Vec<SocketAddr> {
+fn parse_name_servers(text: &str) -> Vec<SocketAddr> {
     let servers = ResolvConf::parse(text).servers.into_iter();
     servers.filter_map(|server| server.socket_address()).take(SERVERS_MAX).collect()
 }
@@ -99,7 +99,7 @@ mod tests {
     fn resolv_conf_lines() {
         let text = "# c\nnameserver 10.0.0.1\nnameserver\nnameserver x\nnameserver fe80::1%lo\nnameserver 127.0.0.11\n\
                     options ndots:0\nnameserver 10.0.0.3\nnameserver 10.0.0.4\n";
-        let servers: Vec<String> = known(text).iter().map(ToString::to_string).collect();
+        let servers: Vec<String> = parse_name_servers(text).iter().map(ToString::to_string).collect();
         assert_eq!(servers, ["10.0.0.1:53", "[fe80::1%1]:53", "127.0.0.11:53"]);
     }
 
@@ -107,16 +107,17 @@ mod tests {
     fn a_server_gets_last_what_it_is_silent_about_until_it_answers() {
         let [own, other] = ["10.0.0.1:53", "10.0.0.2:53"].map(|server| server.parse().unwrap());
         let [lame, known] = [b'a', b'b'].map(|name| [&[0; 12][..], &[1, name, 0, 0, 1, 0, 1]].concat());
-        let (mut silence, now) = (Silence::default(), Instant::now());
-        let first = |silence: &mut Silence, request: &[u8], at| silence.in_order(vec![own, other], request, at)[0];
+        let (mut silence, now) = (UpstreamHealth::default(), Instant::now());
+        let first =
+            |silence: &mut UpstreamHealth, request: &[u8], at| silence.order_servers(vec![own, other], request, at)[0];
         for _ in 0..MISSES_MAX {
             assert_eq!(first(&mut silence, &lame, now), own);
-            silence.missed(own, &lame, now);
+            silence.record_timeout(own, &lame, now);
         }
         assert_eq!(first(&mut silence, &known, now), own);
-        let later = now + TRIALS_APART;
+        let later = now + PROBE_INTERVAL;
         assert_eq!([now, later, later].map(|at| first(&mut silence, &lame, at)), [other, own, other]);
-        silence.heard(own, &lame);
+        silence.record_response(own, &lame);
         assert_eq!(first(&mut silence, &lame, later), own);
     }
 }

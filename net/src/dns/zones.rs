@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use super::records::{self, Answer, RecordFile};
 use crate::error::Result;
 use crate::state::delta_file;
-use crate::state::delta_file::Stamp;
+use crate::state::delta_file::FileStamp;
 
 /// The names that one container can see, in the order of its networks.
 #[derive(Debug, Default)]
@@ -20,21 +20,21 @@ pub(super) struct Zones {
 #[derive(Debug)]
 struct CachedFile {
     path: PathBuf,
-    stamp: Option<Stamp>,
+    stamp: Option<FileStamp>,
     /// That of its amendments.
-    amended: Option<Stamp>,
+    amended: Option<FileStamp>,
     records: Option<RecordFile>,
 }
 
 impl CachedFile {
     /// Reads what has changed: of a large one, mostly its amendments alone.
     fn refresh(&mut self) -> Result<()> {
-        let amended = Stamp::of(&delta_file::amendments_of(&self.path));
-        let stamp = Stamp::of(&self.path);
+        let amended = FileStamp::from_path(&delta_file::delta_path(&self.path));
+        let stamp = FileStamp::from_path(&self.path);
         if stamp != self.stamp {
             self.records = records::load(&self.path)?;
         } else if let Some(records) = self.records.as_mut().filter(|_| amended != self.amended) {
-            records.amend(delta_file::amendments(&self.path, stamp)?);
+            records.apply_delta(delta_file::read_delta_entries(&self.path, stamp)?);
         }
         (self.stamp, self.amended) = (stamp, amended);
         Ok(())
@@ -59,11 +59,11 @@ impl Zones {
     /// Looks up a name without final dot: first as a link alias, then as itself.
     pub(super) fn lookup(&self, name: &str) -> Option<&Answer> {
         let linked = self.links.get(&name.to_ascii_lowercase());
-        linked.and_then(|name| self.known(name)).or_else(|| self.known(name))
+        linked.and_then(|name| self.find_record(name)).or_else(|| self.find_record(name))
     }
 
     /// As it stands on any network, then as NAME.NETWORK.
-    fn known(&self, name: &str) -> Option<&Answer> {
+    fn find_record(&self, name: &str) -> Option<&Answer> {
         let zones = || self.files.iter().filter_map(|f| f.records.as_ref());
         zones().find_map(|zone| zone.get(name)).or_else(|| {
             zones().find_map(|zone| {
@@ -76,28 +76,28 @@ impl Zones {
 
     /// Whether an unknown name can only be local, so that forwarding it would just leak it. A single label may be a
     /// host of the user's, and a network may have the name of a public domain.
-    pub(super) fn is_ours(&self, name: &str) -> bool {
+    pub(super) fn is_local_name(&self, name: &str) -> bool {
         let mut zones = self.files.iter().filter_map(|f| f.records.as_ref());
         let has_tasks = zones.clone().any(|zone| zone.has_services);
         let name = name.to_ascii_lowercase();
         let is_on = |network: &str| {
             let host = name.strip_suffix(&network.to_ascii_lowercase());
-            host.is_some_and(|host| host.ends_with('.')) && !may_be_a_domain(network)
+            host.is_some_and(|host| host.ends_with('.')) && !may_be_public_domain(network)
         };
         has_tasks && name.strip_prefix("tasks.").is_some_and(|service| !service.contains('.'))
             || zones.any(|zone| is_on(&zone.network))
     }
 
     /// Whether a local name may also be a public domain.
-    pub(super) fn hides_a_domain(&self, name: &str) -> bool {
+    pub(super) fn shadows_public_domain(&self, name: &str) -> bool {
         let mut zones = self.files.iter().filter_map(|f| f.records.as_ref());
         let is_known =
             self.links.contains_key(&name.to_ascii_lowercase()) || zones.any(|zone| zone.get(name).is_some());
-        is_known && name.contains('.') && may_be_a_domain(name) && !self.is_ours(name)
+        is_known && name.contains('.') && may_be_public_domain(name) && !self.is_local_name(name)
     }
 
     /// Whether an address is of one of the networks.
-    pub(super) fn has(&self, address: IpAddr) -> bool {
+    pub(super) fn contains_address(&self, address: IpAddr) -> bool {
         let mut subnets = self.files.iter().filter_map(|f| f.records.as_ref()).flat_map(|zone| &zone.subnets);
         subnets.any(|subnet| subnet.contains(&address))
     }
@@ -120,7 +120,7 @@ impl Zones {
 }
 
 /// Whether the name could be a public domain: top-level domains are letters only, or punycode (RFC 5890).
-fn may_be_a_domain(name: &str) -> bool {
+fn may_be_public_domain(name: &str) -> bool {
     let name = name.rsplit_once('.').map_or(name, |(_, top)| top);
     name.starts_with("xn--") || name.bytes().all(|byte| byte.is_ascii_alphabetic())
 }
@@ -142,8 +142,8 @@ mod tests {
         }
         let mut zones = Zones::new(paths.to_vec(), BTreeMap::new());
         zones.refresh();
-        assert!(zones.is_ours("db.app_1") && zones.is_ours("db.app.v2"));
-        assert!(!zones.is_ours("db.com") && !zones.is_ours("www.example.com"));
+        assert!(zones.is_local_name("db.app_1") && zones.is_local_name("db.app.v2"));
+        assert!(!zones.is_local_name("db.com") && !zones.is_local_name("www.example.com"));
     }
 
     #[test]
@@ -177,21 +177,21 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (path, mut all) = (directory.path().join("n.json"), RecordFile::new("app"));
         (0..1000).for_each(|number| all.add(&format!("task{number}"), Ipv4Addr::from(0x0a00_0000 + number)));
-        let mut file = delta_file::Amended::store(&path, &all).unwrap();
-        let (written, mut zones) = (Stamp::of(&path), Zones::new(vec![path.clone()], BTreeMap::new()));
+        let mut file = delta_file::DeltaWriter::store(&path, &all).unwrap();
+        let (written, mut zones) = (FileStamp::from_path(&path), Zones::new(vec![path.clone()], BTreeMap::new()));
         let (none, mut one) = (RecordFile::new("app"), RecordFile::new("app"));
         one.add("new", Ipv4Addr::new(10, 1, 0, 1));
         for (before, after) in [(&none, &one), (&one, &none), (&none, &one)] {
             zones.refresh();
-            let changes = all.exchange(before, after, |_| false);
-            file.amend(&path, &all, all.records.len(), changes).unwrap();
+            let changes = all.replace_records(before, after, |_| false);
+            file.write_changes(&path, &all, all.records.len(), changes).unwrap();
             zones.refresh();
-            assert_eq!((zones.lookup("new"), Stamp::of(&path)), (after.get("new"), written));
+            assert_eq!((zones.lookup("new"), FileStamp::from_path(&path)), (after.get("new"), written));
             assert_eq!(records::load(&path).unwrap().as_ref(), Some(&all));
         }
         // What it says by itself is so again.
-        all.exchange(&one, &none, |_| false);
-        delta_file::Amended::<String, Answer>::store(&path, &all).unwrap();
+        all.replace_records(&one, &none, |_| false);
+        delta_file::DeltaWriter::<String, Answer>::store(&path, &all).unwrap();
         zones.refresh();
         assert!(zones.lookup("new").is_none() && zones.lookup("task7").is_some());
     }

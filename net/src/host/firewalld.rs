@@ -16,7 +16,7 @@ pub(crate) const TABLE: &str = "firewalld";
 /// The zone that lets everything through.
 pub(crate) const TRUSTED: &str = "trusted";
 /// The D-Bus timeout; short, because containers wait for it.
-const PATIENCE: Duration = Duration::from_secs(3);
+const DBUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 const ZONES: Object = Object {
     name: "org.fedoraproject.FirewallD1",
@@ -26,23 +26,23 @@ const ZONES: Object = Object {
 
 /// Adds the bridges that firewalld does not know to the trusted zone. `diagnose` reports a failure. Must not be called
 /// with the network lock held, or all its waiters would wait for firewalld.
-pub(crate) fn let_through(bridges: &[String]) {
+pub(crate) fn trust_bridges(bridges: &[String]) {
     if bridges.is_empty() {
         return;
     }
     let Ok(socket) = NetlinkSocket::open(Protocol::Netfilter) else { return };
-    let unknown = foreign::unnamed(&socket, TABLE, bridges).unwrap_or_default();
+    let unknown = foreign::unmentioned_links(&socket, TABLE, bridges).unwrap_or_default();
     if !unknown.is_empty()
-        && let Err(failure) = trust(&unknown)
+        && let Err(failure) = add_to_trusted_zone(&unknown)
     {
         tracing::warn!(%failure, bridges = unknown.join(" "), "cannot add bridges to firewalld's trusted zone");
     }
 }
 
-fn trust(bridges: &[&str]) -> Result<(), Failure> {
-    let mut bus = Bus::connect(PATIENCE)?;
+fn add_to_trusted_zone(bridges: &[&str]) -> Result<(), Failure> {
+    let mut bus = Bus::connect(DBUS_TIMEOUT)?;
     for bridge in bridges {
-        match ask(&mut bus, "addInterface", bridge) {
+        match call_zone_method(&mut bus, "addInterface", bridge) {
             Err(Failure::Refused { message, .. }) if is_in_a_zone(&message) => {}
             outcome => outcome?,
         }
@@ -52,17 +52,18 @@ fn trust(bridges: &[&str]) -> Result<(), Failure> {
 
 /// Removes a deleted bridge from the zone, or its rules would pile up until firewalld restarts. Must not be called with
 /// the network lock held.
-pub(crate) fn forget(bridge: &str) {
+pub(crate) fn remove_bridge(bridge: &str) {
     let tables = NetlinkSocket::open(Protocol::Netfilter).ok().and_then(|socket| foreign::tables(&socket).ok());
     if tables.is_some_and(|tables| tables.iter().any(|table| table == TABLE))
-        && let Err(failure) = Bus::connect(PATIENCE).and_then(|mut bus| ask(&mut bus, "removeInterface", bridge))
+        && let Err(failure) =
+            Bus::connect(DBUS_TIMEOUT).and_then(|mut bus| call_zone_method(&mut bus, "removeInterface", bridge))
     {
         // firewalld also returns an error for an unknown interface.
         tracing::debug!(%failure, bridge, "cannot remove bridge from firewalld's zone");
     }
 }
 
-fn ask(bus: &mut Bus, method: &str, bridge: &str) -> Result<(), Failure> {
+fn call_zone_method(bus: &mut Bus, method: &str, bridge: &str) -> Result<(), Failure> {
     let mut body = Text::default();
     body.string(TRUSTED);
     body.string(bridge);

@@ -22,7 +22,7 @@ pub(crate) const FORWARDING_IPV6: &str = "net/ipv6/conf/all/forwarding";
 const PRESENT: &str = "links ";
 
 /// That of a family.
-pub(crate) fn setting(family: Family) -> &'static str {
+pub(crate) fn forwarding_sysctl(family: Family) -> &'static str {
     match family {
         Family::Ipv4 => FORWARDING,
         Family::Ipv6 => FORWARDING_IPV6,
@@ -30,16 +30,16 @@ pub(crate) fn setting(family: Family) -> &'static str {
 }
 
 /// Whether the machine forwards because of us, or would if it began now.
-pub(crate) fn is_ours(paths: &NetPaths, family: Family) -> bool {
-    paths.forwarding(family).exists() || sysctl::read(setting(family)).is_ok_and(|value| value.trim() == "0")
+pub(crate) fn is_enabled_by_skep(paths: &NetPaths, family: Family) -> bool {
+    paths.forwarding(family).exists() || sysctl::read(forwarding_sysctl(family)).is_ok_and(|value| value.trim() == "0")
 }
 
 /// Saves the current settings in the marker file. Call before enabling forwarding.
-pub(crate) fn prepare(paths: &NetPaths, family: Family) -> Result<()> {
+pub(crate) fn save_settings(paths: &NetPaths, family: Family) -> Result<()> {
     let marker = paths.forwarding(family);
     let mut lines = forwarding_links(family);
-    if lines.contains(&of_link(family, "default")) {
-        lines.extend(present_links());
+    if lines.contains(&link_forwarding_sysctl(family, "default")) {
+        lines.extend(existing_links_line());
     }
     fs::write(&marker, lines.join("\n")).map_err(FileError::context("write", marker))?;
     if family == Family::Ipv6 {
@@ -49,7 +49,7 @@ pub(crate) fn prepare(paths: &NetPaths, family: Family) -> Result<()> {
 }
 
 /// Switches forwarding off, if it is on because of us.
-pub(crate) fn end(paths: &NetPaths, family: Family) {
+pub(crate) fn restore_settings(paths: &NetPaths, family: Family) {
     let marker = paths.forwarding(family);
     let Ok(of_owner) = fs::read_to_string(&marker) else { return };
     let present = of_owner.lines().find_map(|line| line.strip_prefix(PRESENT));
@@ -67,11 +67,11 @@ pub(crate) fn end(paths: &NetPaths, family: Family) {
 fn forwarding_links(family: Family) -> Vec<String> {
     let links = host_link_names().unwrap_or_default();
     let links = links.iter().map(String::as_str).chain(["default"]);
-    links.map(|link| of_link(family, link)).filter(|setting| is_on(setting)).collect()
+    links.map(|link| link_forwarding_sysctl(family, link)).filter(|setting| is_on(setting)).collect()
 }
 
 /// The line by which later links are known, for a machine on which those would forward without us.
-fn present_links() -> Option<String> {
+fn existing_links_line() -> Option<String> {
     let links = host_link_names().ok()?;
     let indices = links.iter().filter_map(|link| sys::index_of(link).ok()).map(|index| index.to_string());
     Some(format!("{PRESENT}{}", indices.collect::<Vec<_>>().join(" ")))
@@ -82,10 +82,10 @@ fn new_forwarding_links(family: Family, present: &str) -> Vec<String> {
     let present: Vec<u32> = present.split(' ').filter_map(|index| index.parse().ok()).collect();
     let links = host_link_names().unwrap_or_default();
     let new = links.iter().filter(|link| sys::index_of(link).is_ok_and(|index| !present.contains(&index)));
-    new.map(|link| of_link(family, link)).filter(|setting| is_on(setting)).collect()
+    new.map(|link| link_forwarding_sysctl(family, link)).filter(|setting| is_on(setting)).collect()
 }
 
-fn of_link(family: Family, link: &str) -> String {
+fn link_forwarding_sysctl(family: Family, link: &str) -> String {
     let part = if family == Family::Ipv4 { "ipv4" } else { "ipv6" };
     format!("net/{part}/conf/{link}/forwarding")
 }

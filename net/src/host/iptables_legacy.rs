@@ -15,36 +15,36 @@ pub(crate) const REMEDY: &str = "iptables-legacy -P FORWARD ACCEPT";
 /// The hook of what is forwarded, by number.
 const FORWARD: usize = 2;
 /// Where the verdict is in a rule without conditions: behind `struct ipt_entry` and `struct xt_entry_target`.
-const VERDICT: usize = 112 + 32;
+const VERDICT_OFFSET: usize = 112 + 32;
 /// As it is written there: -`NF_DROP` - 1.
 const DROP: i32 = -1;
 /// A rule that mentions skep's bridges shows that the administrator has accounted for them.
-const OURS: &[u8] = b"skep";
+const BRIDGE_NAME_PREFIX: &[u8] = b"skep";
 
 impl Net {
     /// A warning about blocked container traffic that only the administrator can fix. Returned once per boot.
     pub fn warning(&self) -> Option<String> {
         let is_said = || {
-            let made = File::create_new(self.paths.warned());
+            let made = File::create_new(self.paths.warned_marker());
             made.is_err_and(|failure| failure.kind() == io::ErrorKind::AlreadyExists)
         };
         // Rootless containers are in the user's own network namespace.
-        let is_news = self.uplink.is_none() && keeps_back() && !is_said();
+        let is_news = self.uplink.is_none() && blocks_forwarding() && !is_said();
         is_news.then(|| format!("{PROBLEM}. `{REMEDY}` lets them through"))
     }
 }
 
 /// Whether iptables-legacy drops all forwarded traffic.
-pub(crate) fn keeps_back() -> bool {
+pub(crate) fn blocks_forwarding() -> bool {
     // Querying a table that does not exist creates it.
     let tables = fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap_or_default();
     tables.lines().any(|table| table == "filter")
-        && sys::legacy_filter().is_ok_and(|(policies, rules)| drops(&rules, policies[FORWARD]))
+        && sys::legacy_filter().is_ok_and(|(policies, rules)| has_drop_policy(&rules, policies[FORWARD]))
 }
 
 /// Whether the policy at this offset is DROP and no rule mentions skep's bridges.
-fn drops(rules: &[u8], policy: u32) -> bool {
-    let at = policy as usize + VERDICT;
+fn has_drop_policy(rules: &[u8], policy: u32) -> bool {
+    let at = policy as usize + VERDICT_OFFSET;
     rules.get(at..at + 4).is_some_and(|verdict| verdict == DROP.to_ne_bytes())
-        && !rules.windows(OURS.len()).any(|octets| octets == OURS)
+        && !rules.windows(BRIDGE_NAME_PREFIX.len()).any(|octets| octets == BRIDGE_NAME_PREFIX)
 }

@@ -26,15 +26,15 @@ use crate::kernel::{netns, sys};
 
 /// A program that leads out, with what comes before and after the namespace's path. Both give the same addresses, and neither
 /// shows the machine's loopback.
-struct Program {
+struct UplinkHelper {
     name: &'static str,
     before: &'static [&'static str],
     after: &'static [&'static str],
 }
 
 /// The first that is installed and works.
-const PROGRAMS: [Program; 2] = [
-    Program {
+const HELPERS: [UplinkHelper; 2] = [
+    UplinkHelper {
         name: "pasta",
         before: &[
             "--foreground",
@@ -57,7 +57,7 @@ const PROGRAMS: [Program; 2] = [
         ],
         after: &[],
     },
-    Program {
+    UplinkHelper {
         name: "slirp4netns",
         before: &["--configure", "--mtu=65520", "--disable-host-loopback", "--netns-type=path"],
         after: &["tap0"],
@@ -65,22 +65,22 @@ const PROGRAMS: [Program; 2] = [
 ];
 
 /// How long a program may take until it leads out, and the time between two looks.
-const PATIENCE: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(2);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The program at work.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct Leader {
+struct HelperProcess {
     pid: i32,
     start_ticks: u64,
 }
 
-impl Leader {
+impl HelperProcess {
     fn is_alive(self) -> bool {
         procfs::start_ticks(self.pid) == Some(self.start_ticks)
     }
 
-    fn end(self) {
+    fn terminate(self) {
         if self.is_alive() {
             kill(Pid::from_raw(self.pid), Signal::SIGTERM).ok();
         }
@@ -120,8 +120,8 @@ impl Uplink {
     }
 
     /// The program that leads out, if one does.
-    pub(crate) fn program(&self) -> Option<i32> {
-        let leader = load::<Leader>(&self.record).ok()??;
+    pub(crate) fn helper_pid(&self) -> Option<i32> {
+        let leader = load::<HelperProcess>(&self.record).ok()??;
         leader.is_alive().then_some(leader.pid)
     }
 
@@ -145,14 +145,14 @@ impl Uplink {
     ///
     /// # Errors
     /// [`Error::NoUplink`], [`Error::Uplink`].
-    pub(crate) fn raise(&self) -> Result<()> {
+    pub(crate) fn ensure_up(&self) -> Result<()> {
         let _lock = FileLock::exclusive(&self.lock)?;
-        if self.exists() && self.leads_out()? {
+        if self.exists() && self.has_default_route()? {
             return Ok(());
         }
         netns::create(&self.namespace)?;
         let mut failure = Error::NoUplink;
-        for program in &PROGRAMS {
+        for program in &HELPERS {
             match self.start(program) {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
@@ -163,59 +163,59 @@ impl Uplink {
     }
 
     /// Stops the helper and removes the namespace, once no container uses it.
-    pub(crate) fn lower(&self) -> Result<()> {
+    pub(crate) fn tear_down(&self) -> Result<()> {
         let _lock = FileLock::exclusive(&self.lock)?;
-        if let Some(leader) = load::<Leader>(&self.record)? {
-            leader.end();
+        if let Some(leader) = load::<HelperProcess>(&self.record)? {
+            leader.terminate();
         }
         remove_replaced(&self.record)?;
         netns::remove(&self.namespace)
     }
 
     /// Has a program lead out, if it is installed.
-    fn start(&self, program: &Program) -> Result<bool> {
+    fn start(&self, program: &UplinkHelper) -> Result<bool> {
         let log = File::create(&self.log).map_err(FileError::context("create", &self.log))?;
         let mut command = Command::new(program.name);
         command.args(program.before).arg(&self.namespace).args(program.after);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        sys::set_apart(&mut command);
+        sys::detach_session(&mut command);
         match command.spawn() {
-            Ok(child) => self.attend(program.name, child).map(|()| true),
+            Ok(child) => self.wait_until_ready(program.name, child).map(|()| true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(Error::Uplink { program: program.name, reason: error.to_string() }),
         }
     }
 
     /// Waits until a program leads out.
-    fn attend(&self, program: &'static str, mut child: Child) -> Result<()> {
+    fn wait_until_ready(&self, program: &'static str, mut child: Child) -> Result<()> {
         let failed = |reason: String| Error::Uplink { program, reason };
         let pid = child.id().cast_signed();
         if let Some(start_ticks) = procfs::start_ticks(pid) {
-            files::store_volatile(&self.record, &Leader { pid, start_ticks })?;
+            files::store_volatile(&self.record, &HelperProcess { pid, start_ticks })?;
         }
-        let end = Instant::now() + PATIENCE;
-        while !self.leads_out()? {
+        let end = Instant::now() + START_TIMEOUT;
+        while !self.has_default_route()? {
             if let Ok(Some(status)) = child.try_wait() {
-                return Err(failed(last_words(&self.log).unwrap_or_else(|| status.to_string())));
+                return Err(failed(last_log_line(&self.log).unwrap_or_else(|| status.to_string())));
             }
             if Instant::now() > end {
                 child.kill().and_then(|()| child.wait()).ok();
-                return Err(failed(format!("no default route after {} seconds", PATIENCE.as_secs())));
+                return Err(failed(format!("no default route after {} seconds", START_TIMEOUT.as_secs())));
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
     /// The route is the last thing that each program makes.
-    fn leads_out(&self) -> Result<bool> {
-        let routes = netns::outside_of_event_loops(|| self.inside(crate::kernel::host_links::host_destinations))??;
+    fn has_default_route(&self) -> Result<bool> {
+        let routes = netns::outside_async_runtime(|| self.inside(crate::kernel::host_links::host_destinations))??;
         Ok(routes.iter().any(|route| route.prefix_len() == 0))
     }
 }
 
 /// What a program has said last.
-fn last_words(log: &Path) -> Option<String> {
+fn last_log_line(log: &Path) -> Option<String> {
     let text = fs::read(log).ok()?;
     let text = String::from_utf8_lossy(&text);
     text.lines().rev().map(str::trim).find(|line| !line.is_empty()).map(str::to_owned)
@@ -231,9 +231,9 @@ mod tests {
         assert!(!is_network_closed());
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");
-        assert_eq!(last_words(&log), None);
+        assert_eq!(last_log_line(&log), None);
         fs::write(&log, "warning: x\n  no way out \n\n").unwrap();
-        assert_eq!(last_words(&log).as_deref(), Some("no way out"));
+        assert_eq!(last_log_line(&log).as_deref(), Some("no way out"));
     }
 
     #[test]

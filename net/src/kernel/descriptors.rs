@@ -4,7 +4,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 /// Raises the soft limit to the hard limit and returns the resulting limit; failure is not fatal. Each network of a
 /// node and each client of a published port takes a few descriptors, while a shell's default is about a thousand.
-pub fn have_descriptors() -> usize {
+pub fn raise_open_file_limit() -> usize {
     let (soft, mut most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default();
     if soft < most
         && let Err(error) = setrlimit(Resource::RLIMIT_NOFILE, most, most)
@@ -13,6 +13,12 @@ pub fn have_descriptors() -> usize {
         most = soft;
     }
     usize::try_from(most).unwrap_or(usize::MAX)
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `raise_open_file_limit`")]
+pub fn have_descriptors() -> usize {
+    raise_open_file_limit()
 }
 
 #[cfg(test)]
@@ -24,7 +30,7 @@ mod tests {
     fn all_descriptors_are_had_that_can_be() {
         let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
         setrlimit(Resource::RLIMIT_NOFILE, hard - 1, hard).unwrap();
-        have_descriptors();
+        raise_open_file_limit();
         assert_eq!(getrlimit(Resource::RLIMIT_NOFILE).unwrap(), (hard, hard));
     }
 }

@@ -3,8 +3,8 @@
 use crate::error::{Error, Result};
 use crate::kernel::netlink::route;
 use crate::kernel::netlink::route::{KernelLink, RouteSocket};
-use crate::kernel::netns::outside_of_event_loops;
-use crate::model::{Family, Place};
+use crate::kernel::netns::outside_async_runtime;
+use crate::model::{Family, NetnsId};
 use ipnet::{IpNet, Ipv4Net};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,11 +20,11 @@ pub(crate) struct HostRoute {
 
 /// The IPv4 routes of this thread's namespace, and its addresses.
 pub(crate) fn host_routes() -> Result<Vec<HostRoute>> {
-    outside_of_event_loops(read_host_routes)
+    outside_async_runtime(read_host_routes)
 }
 
 pub(crate) fn read_host_routes() -> Result<Vec<HostRoute>> {
-    let failed = |source| Error::Observe { what: "routes", place: Place::Host.to_string(), source };
+    let failed = |source| Error::Observe { what: "routes", place: NetnsId::Host.to_string(), source };
     let socket = RouteSocket::open().map_err(failed)?;
     let links: BTreeMap<u32, KernelLink> =
         route::links(&socket).map_err(failed)?.into_iter().map(|link| (link.index, link)).collect();
@@ -49,8 +49,8 @@ pub(crate) fn host_link_names() -> io::Result<BTreeSet<String>> {
 
 /// The link of that name in this thread's namespace.
 pub(crate) fn host_link(name: &str) -> Result<Option<KernelLink>> {
-    outside_of_event_loops(|| {
-        let failed = |source| Error::Observe { what: "links", place: Place::Host.to_string(), source };
+    outside_async_runtime(|| {
+        let failed = |source| Error::Observe { what: "links", place: NetnsId::Host.to_string(), source };
         let socket = RouteSocket::open().map_err(failed)?;
         route::link(&socket, name).map_err(failed)
     })
@@ -62,7 +62,7 @@ pub(crate) fn ipv4(net: IpNet) -> Option<Ipv4Net> {
 
 /// Where the IPv4 routes of this thread's namespace lead.
 pub(crate) fn host_destinations() -> Result<Vec<Ipv4Net>> {
-    let failed = |source| Error::Observe { what: "routes", place: Place::Host.to_string(), source };
+    let failed = |source| Error::Observe { what: "routes", place: NetnsId::Host.to_string(), source };
     let routes = route::routes(&RouteSocket::open().map_err(failed)?, Family::Ipv4).map_err(failed)?;
     Ok(routes.into_iter().filter_map(|route| ipv4(route.destination)).map(|route| route.trunc()).collect())
 }

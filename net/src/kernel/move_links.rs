@@ -12,7 +12,7 @@ use crate::kernel::netlink::route;
 use crate::kernel::netlink::route::{LinkChange, RouteSocket};
 use crate::kernel::netns;
 
-const THERE: &str = "the container's namespace";
+const CONTAINER_NAMESPACE: &str = "the container's namespace";
 
 /// Moves links from the caller's namespace into the one at `namespace`, renames each as the map says, restores its
 /// permanent addresses and sets it up. `%d` in a name stands for the first free number.
@@ -27,7 +27,7 @@ pub fn move_links(links: &BTreeMap<String, String>, namespace: &Path) -> Result<
         move |source| Error::Socket { place, source }
     };
     let here = RouteSocket::open().map_err(socket_error("the host's namespace"))?;
-    let there = netns::in_namespace(namespace, RouteSocket::open)?.map_err(socket_error(THERE))?;
+    let there = netns::in_namespace(namespace, RouteSocket::open)?.map_err(socket_error(CONTAINER_NAMESPACE))?;
     let file = File::open(namespace).map_err(|source| Error::Namespace {
         operation: "open",
         path: namespace.to_owned(),
@@ -36,7 +36,7 @@ pub fn move_links(links: &BTreeMap<String, String>, namespace: &Path) -> Result<
     for (name, new_name) in links {
         move_link(&here, &there, name, new_name, file.as_fd()).map_err(|source| Error::Kernel {
             operation: format!("move the host's link {name} to {new_name}"),
-            place: THERE.to_owned(),
+            place: CONTAINER_NAMESPACE.to_owned(),
             source,
         })?;
     }
@@ -53,9 +53,9 @@ fn move_link(
     let missing = || io::Error::from_raw_os_error(nix::libc::ENODEV);
     let link = route::link(here, name)?.ok_or_else(missing)?;
     // The kernel drops the addresses when the link moves.
-    let addresses = route::lasting_addresses(here, link.index)?;
+    let addresses = route::permanent_addresses(here, link.index)?;
     let taken: Vec<String> = route::links(there)?.into_iter().map(|link| link.name).collect();
-    let new_name = numbered(new_name, &taken);
+    let new_name = expand_name_template(new_name, &taken);
     route::move_link(here, link.index, &new_name, namespace)?;
     let index = route::link(there, &new_name)?.ok_or_else(missing)?.index;
     addresses.into_iter().try_for_each(|address| route::add_address(there, index, address))?;
@@ -63,7 +63,7 @@ fn move_link(
 }
 
 /// Replaces `%d` in a name, if present, with the first number that makes it unused.
-fn numbered(name: &str, taken: &[String]) -> String {
+fn expand_name_template(name: &str, taken: &[String]) -> String {
     let mut names = (0..=taken.len()).map(|number| name.replacen("%d", &number.to_string(), 1));
     names.find(|name| !taken.contains(name)).unwrap_or_else(|| name.to_owned())
 }
@@ -76,7 +76,7 @@ mod tests {
     fn a_name_gets_a_number_only_where_it_wants_one() {
         let taken = ["lo", "eth0", "eth1"].map(str::to_owned);
         for (name, expected) in [("eth%d", "eth2"), ("lan%d", "lan0"), ("eth0", "eth0"), ("wan", "wan")] {
-            assert_eq!(numbered(name, &taken), expected);
+            assert_eq!(expand_name_template(name, &taken), expected);
         }
     }
 }

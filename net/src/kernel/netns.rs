@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 const NSFS_MAGIC: i64 = 0x6e73_6673;
 
 /// The calling thread's network namespace.
-const OWN: &str = "/proc/thread-self/ns/net";
+const CURRENT_NETNS_PATH: &str = "/proc/thread-self/ns/net";
 
 /// Runs `work` inside the network namespace at `path`.
 ///
@@ -32,14 +32,17 @@ pub fn in_namespace<T: Send>(path: &Path, work: impl FnOnce() -> T + Send) -> Re
     if !is_namespace(path).map_err(failed)? {
         return Err(failed(io::Error::from_raw_os_error(nix::libc::EINVAL)));
     }
-    elsewhere(path, move || {
+    run_and_restore_netns(path, move || {
         nix::sched::setns(&file, CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
         Ok(work())
     })
 }
 
 /// Runs `work` inside the network namespace that a socket is in, on a thread of its own.
-pub(crate) fn beside<T: Send>(socket: impl AsFd, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+pub(crate) fn in_namespace_of_socket<T: Send>(
+    socket: impl AsFd,
+    work: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
     let namespace = crate::kernel::sys::namespace_of(socket)?;
     let enter = move || {
         nix::sched::setns(&namespace, CloneFlags::CLONE_NEWNET)?;
@@ -51,7 +54,7 @@ pub(crate) fn beside<T: Send>(socket: impl AsFd, work: impl FnOnce() -> io::Resu
 
 /// Runs work that blocks on its own event loops (the routing sockets'). If the caller is inside an async runtime, where
 /// that is not allowed, it runs on another thread.
-pub(crate) fn outside_of_event_loops<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+pub(crate) fn outside_async_runtime<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     if tokio::runtime::Handle::try_current().is_err() {
         return work();
     }
@@ -69,15 +72,16 @@ pub(crate) fn create(path: &Path) -> Result<bool> {
     }
     // A file without a mount is what a kill between these two lines leaves; it is mounted over.
     create_file(path).map_err(failed)?;
-    elsewhere(path, move || {
+    run_and_restore_netns(path, move || {
         nix::sched::unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
-        mount(Some(OWN), path, None::<&str>, MsFlags::MS_BIND, None::<&str>).map_err(|errno| failed(errno.into()))
+        mount(Some(CURRENT_NETNS_PATH), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)
+            .map_err(|errno| failed(errno.into()))
     })?;
     Ok(true)
 }
 
 /// Bind-mounts an existing namespace at `path`.
-pub(crate) fn place(path: &Path, namespace: &OwnedFd) -> io::Result<()> {
+pub(crate) fn bind_mount(path: &Path, namespace: &OwnedFd) -> io::Result<()> {
     create_file(path)?;
     let opened = format!("/proc/self/fd/{}", namespace.as_raw_fd());
     Ok(mount(Some(opened.as_str()), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
@@ -144,19 +148,19 @@ fn is_namespace(path: &Path) -> io::Result<bool> {
 }
 
 /// Returns the thread to its original namespace when dropped.
-struct WayBack(File);
+struct NetnsGuard(File);
 
-impl WayBack {
+impl NetnsGuard {
     /// A guard for the current namespace; `None` if the thread may not re-enter it, as a rootless user may not re-enter
     /// the host's.
-    fn try_out() -> Option<Self> {
-        let own = File::open(OWN).ok()?;
+    fn try_new() -> Option<Self> {
+        let own = File::open(CURRENT_NETNS_PATH).ok()?;
         nix::sched::setns(&own, CloneFlags::CLONE_NEWNET).ok()?;
         Some(Self(own))
     }
 }
 
-impl Drop for WayBack {
+impl Drop for NetnsGuard {
     fn drop(&mut self) {
         if let Err(errno) = nix::sched::setns(&self.0, CloneFlags::CLONE_NEWNET) {
             tracing::error!(%errno, "cannot return to the original network namespace");
@@ -171,8 +175,8 @@ impl Drop for WayBack {
 
 /// Runs work that moves the thread into another namespace, and moves it back. A new thread costs more than most such
 /// work, so one is used only if this thread could not return.
-fn elsewhere<T: Send>(path: &Path, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-    if let Some(_back) = WayBack::try_out() {
+fn run_and_restore_netns<T: Send>(path: &Path, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    if let Some(_back) = NetnsGuard::try_new() {
         return work();
     }
     let stranded = || Error::NamespaceThread { path: path.to_owned() };
@@ -196,25 +200,25 @@ mod tests {
             let _inside = runtime.enter();
             // The kernel gives this thread no others then.
             nix::sched::unshare(CloneFlags::CLONE_NEWPID).unwrap();
-            outside_of_event_loops(|| Ok(()))
+            outside_async_runtime(|| Ok(()))
         });
         assert!(asking.join().unwrap().unwrap_err().is_retryable());
     }
 
     #[test]
     fn who_has_been_elsewhere_is_back_whatever_has_happened_there() {
-        let here = || fs::metadata(OWN).unwrap().ino();
+        let here = || fs::metadata(CURRENT_NETNS_PATH).unwrap().ino();
         let before = here();
         let leave = || nix::sched::unshare(CloneFlags::CLONE_NEWNET).unwrap();
-        let there = elsewhere(Path::new(OWN), || {
+        let there = run_and_restore_netns(Path::new(CURRENT_NETNS_PATH), || {
             leave();
             Ok(here())
         });
         assert_ne!(there.unwrap(), before);
         assert_eq!(here(), before);
-        let failed: Result<()> = elsewhere(Path::new(OWN), || {
+        let failed: Result<()> = run_and_restore_netns(Path::new(CURRENT_NETNS_PATH), || {
             leave();
-            Err(Error::NamespaceThread { path: OWN.into() })
+            Err(Error::NamespaceThread { path: CURRENT_NETNS_PATH.into() })
         });
         assert!(failed.is_err() && here() == before);
     }

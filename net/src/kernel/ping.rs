@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::kernel::sys::send_whole;
+use crate::kernel::sys::set_dont_fragment;
 
 /// How long an answer may take. Asked again at half of it.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const ECHO: u8 = 8;
 const ECHO_REPLY: u8 = 0;
 /// Headers of IPv4 and ICMP, octets.
@@ -23,7 +23,7 @@ const LARGE: u16 = 2;
 
 /// Which probes a target answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Heard {
+pub(crate) struct ProbeReplies {
     pub(crate) small: bool,
     pub(crate) large: bool,
 }
@@ -33,24 +33,24 @@ pub(crate) struct Heard {
 ///
 /// # Errors
 /// No socket can be had.
-pub(crate) fn probe(targets: &[Ipv4Addr], mtu: u32) -> io::Result<BTreeMap<Ipv4Addr, Heard>> {
+pub(crate) fn probe(targets: &[Ipv4Addr], mtu: u32) -> io::Result<BTreeMap<Ipv4Addr, ProbeReplies>> {
     // The standard library's socket sends and receives on any that speaks in datagrams.
     let socket = UdpSocket::from(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4))?);
-    send_whole(&socket)?;
+    set_dont_fragment(&socket)?;
     let identity = std::process::id() as u16;
     let large = usize::try_from(mtu).unwrap_or(HEADERS).saturating_sub(HEADERS);
-    let mut heard: BTreeMap<Ipv4Addr, Heard> = BTreeMap::new();
+    let mut heard: BTreeMap<Ipv4Addr, ProbeReplies> = BTreeMap::new();
     for _ in 0..2 {
         for target in targets {
             let known = heard.get(target).copied().unwrap_or_default();
             for (sequence, length, done) in [(SMALL, 0, known.small), (LARGE, large, known.large)] {
                 if !done {
                     // One that cannot be sent to does not answer.
-                    let _ = socket.send_to(&question(identity, sequence, length), (*target, 0));
+                    let _ = socket.send_to(&echo_request(identity, sequence, length), (*target, 0));
                 }
             }
         }
-        listen(&socket, identity, targets.len(), &mut heard)?;
+        collect_replies(&socket, identity, targets.len(), &mut heard)?;
     }
     Ok(heard)
 }
@@ -63,7 +63,7 @@ const DISCARD: u16 = 9;
 ///
 /// # Errors
 /// No socket can be had.
-pub(crate) fn are_datagrams_spoilt(targets: &[Ipv4Addr]) -> io::Result<Option<bool>> {
+pub(crate) fn is_udp_corrupted(targets: &[Ipv4Addr]) -> io::Result<Option<bool>> {
     let there = probe(targets, 0)?;
     let mut asked = Vec::new();
     for target in there.keys() {
@@ -73,7 +73,7 @@ pub(crate) fn are_datagrams_spoilt(targets: &[Ipv4Addr]) -> io::Result<Option<bo
     }
     for _ in 0..2 {
         asked.iter().for_each(|socket| drop(socket.send(&[0])));
-        let deadline = Instant::now() + PATIENCE / 2;
+        let deadline = Instant::now() + REPLY_TIMEOUT / 2;
         for socket in &asked {
             let left = deadline.saturating_duration_since(Instant::now());
             socket.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
@@ -87,8 +87,13 @@ pub(crate) fn are_datagrams_spoilt(targets: &[Ipv4Addr]) -> io::Result<Option<bo
 }
 
 /// Records replies until all targets have answered or the timeout expires.
-fn listen(socket: &UdpSocket, identity: u16, count: usize, heard: &mut BTreeMap<Ipv4Addr, Heard>) -> io::Result<()> {
-    let deadline = Instant::now() + PATIENCE / 2;
+fn collect_replies(
+    socket: &UdpSocket,
+    identity: u16,
+    count: usize,
+    heard: &mut BTreeMap<Ipv4Addr, ProbeReplies>,
+) -> io::Result<()> {
+    let deadline = Instant::now() + REPLY_TIMEOUT / 2;
     // As much as is looked at: the rest of a packet is let go.
     let mut buffer = [0; 128];
     while heard.values().filter(|heard| heard.small && heard.large).count() < count {
@@ -96,7 +101,7 @@ fn listen(socket: &UdpSocket, identity: u16, count: usize, heard: &mut BTreeMap<
         socket.set_read_timeout(Some(left))?;
         let Ok((length, from)) = socket.recv_from(&mut buffer) else { break };
         let IpAddr::V4(from) = from.ip() else { continue };
-        match answered(buffer.get(..length).unwrap_or_default(), identity) {
+        match parse_echo_reply(buffer.get(..length).unwrap_or_default(), identity) {
             Some(SMALL) => heard.entry(from).or_default().small = true,
             Some(LARGE) => heard.entry(from).or_default().large = true,
             _ => {}
@@ -106,7 +111,7 @@ fn listen(socket: &UdpSocket, identity: u16, count: usize, heard: &mut BTreeMap<
 }
 
 /// An echo request with so many octets of data.
-fn question(identity: u16, sequence: u16, length: usize) -> Vec<u8> {
+fn echo_request(identity: u16, sequence: u16, length: usize) -> Vec<u8> {
     let mut octets = vec![0; ICMP_HEADER + length];
     octets[0] = ECHO;
     octets[4..6].copy_from_slice(&identity.to_be_bytes());
@@ -117,7 +122,7 @@ fn question(identity: u16, sequence: u16, length: usize) -> Vec<u8> {
 }
 
 /// The sequence number of the question of ours that a packet answers. It begins with its IPv4 header.
-fn answered(packet: &[u8], identity: u16) -> Option<u16> {
+fn parse_echo_reply(packet: &[u8], identity: u16) -> Option<u16> {
     let header = usize::from(packet.first()? & 0xf) * 4;
     let icmp = packet.get(header..header + ICMP_HEADER)?;
     let ours = icmp[0] == ECHO_REPLY && icmp[4..6] == identity.to_be_bytes();
@@ -139,22 +144,22 @@ mod tests {
 
     #[test]
     fn a_question_is_whole_and_its_answer_is_known() {
-        let mut asked = question(0x1234, LARGE, 5);
+        let mut asked = echo_request(0x1234, LARGE, 5);
         assert_eq!(checksum(&asked), 0, "with its checksum, everything adds up to nothing");
         asked[0] = ECHO_REPLY;
         let packet = [&[0x45][..], &[0; 19], &asked].concat();
-        assert_eq!(answered(&packet, 0x1234), Some(LARGE));
-        assert_eq!(answered(&packet, 0x1235), None);
-        assert_eq!(answered(&packet[..24], 0x1234), None);
-        assert_eq!(answered(&[], 0), None);
+        assert_eq!(parse_echo_reply(&packet, 0x1234), Some(LARGE));
+        assert_eq!(parse_echo_reply(&packet, 0x1235), None);
+        assert_eq!(parse_echo_reply(&packet[..24], 0x1234), None);
+        assert_eq!(parse_echo_reply(&[], 0), None);
     }
 
     #[test]
     fn who_is_there_answers() {
         let (here, nowhere) = (Ipv4Addr::LOCALHOST, Ipv4Addr::BROADCAST);
         let heard = probe(&[here, nowhere], 1500).unwrap();
-        assert_eq!(heard.get(&here), Some(&Heard { small: true, large: true }));
+        assert_eq!(heard.get(&here), Some(&ProbeReplies { small: true, large: true }));
         assert_eq!(heard.get(&nowhere), None);
-        assert_eq!((are_datagrams_spoilt(&[here]).unwrap(), are_datagrams_spoilt(&[]).unwrap()), (Some(false), None));
+        assert_eq!((is_udp_corrupted(&[here]).unwrap(), is_udp_corrupted(&[]).unwrap()), (Some(false), None));
     }
 }

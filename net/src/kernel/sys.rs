@@ -12,7 +12,7 @@ use nix::unistd::setsid;
 
 /// Runs the command in its own session with an empty signal mask: it would otherwise inherit this process's blocked
 /// signals.
-pub(crate) fn set_apart(command: &mut Command) {
+pub(crate) fn detach_session(command: &mut Command) {
     let begin = || -> io::Result<()> {
         setsid()?;
         SigSet::empty().thread_set_mask()?;
@@ -28,12 +28,12 @@ pub(crate) fn enable_extended_acknowledgements(socket: &OwnedFd) -> io::Result<(
 }
 
 /// Has a netlink socket hear its groups in all namespaces that have a number in its own, and tell that number.
-pub(crate) fn hear_all_namespaces(socket: &OwnedFd) -> io::Result<()> {
+pub(crate) fn listen_all_namespaces(socket: &OwnedFd) -> io::Result<()> {
     set_option(socket, nix::libc::SOL_NETLINK, nix::libc::NETLINK_LISTEN_ALL_NSID, 1)
 }
 
 /// Sets Don't Fragment on a socket's IPv4 packets: those that exceed the path MTU do not arrive.
-pub(crate) fn send_whole(socket: impl AsFd) -> io::Result<()> {
+pub(crate) fn set_dont_fragment(socket: impl AsFd) -> io::Result<()> {
     set_option(socket, nix::libc::IPPROTO_IP, nix::libc::IP_MTU_DISCOVER, nix::libc::IP_PMTUDISC_DO)
 }
 
@@ -109,23 +109,24 @@ const SIOCGIFINDEX: nix::libc::Ioctl = 0x8933;
 
 /// MTU of a link of this thread's namespace, in octets.
 pub(crate) fn mtu_of(link: &str) -> io::Result<u32> {
-    number_of(&UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?, link, SIOCGIFMTU).map(u32::from_ne_bytes)
+    interface_ioctl(&UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?, link, SIOCGIFMTU).map(u32::from_ne_bytes)
 }
 
 /// Index of a link of this thread's namespace.
 pub(crate) fn index_of(link: &str) -> io::Result<u32> {
-    number_of(&UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?, link, SIOCGIFINDEX).map(u32::from_ne_bytes)
+    interface_ioctl(&UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?, link, SIOCGIFINDEX).map(u32::from_ne_bytes)
 }
 
 /// Whether a link of a socket's namespace exists and is up. Unlike netlink, this does not block while links are being
 /// changed.
 pub(crate) fn is_up(socket: &UdpSocket, link: &str) -> bool {
-    let flags = number_of(socket, link, SIOCGIFFLAGS).map(|[first, second, ..]| u16::from_ne_bytes([first, second]));
+    let flags =
+        interface_ioctl(socket, link, SIOCGIFFLAGS).map(|[first, second, ..]| u16::from_ne_bytes([first, second]));
     flags.is_ok_and(|flags| i32::from(flags) & nix::libc::IFF_UP != 0)
 }
 
 /// The answer to one of these questions.
-fn number_of(socket: &UdpSocket, link: &str, question: nix::libc::Ioctl) -> io::Result<[u8; 4]> {
+fn interface_ioctl(socket: &UdpSocket, link: &str, question: nix::libc::Ioctl) -> io::Result<[u8; 4]> {
     /// `struct ifreq` of linux/if.h, where it holds a number.
     #[repr(C)]
     struct Request {
@@ -148,7 +149,7 @@ const SIOCETHTOOL: nix::libc::Ioctl = 0x8946;
 const ETHTOOL_STXCSUM: u32 = 0x17;
 
 /// Disables transmit checksum offload on a link of this thread's namespace.
-pub(crate) fn make_checksums(link: &str) -> io::Result<()> {
+pub(crate) fn disable_checksum_offload(link: &str) -> io::Result<()> {
     /// `struct ethtool_value`.
     #[repr(C)]
     struct Value {

@@ -62,7 +62,7 @@ impl Settings {
 
     /// Not by openat2(2) and RESOLVE_BENEATH, which are not there before Linux 5.6.
     fn open(&self, path: &str, access: OFlag) -> io::Result<OwnedFd> {
-        let directory = CAREFUL | OFlag::O_DIRECTORY | OFlag::O_PATH;
+        let directory = SAFE_OPEN_FLAGS | OFlag::O_DIRECTORY | OFlag::O_PATH;
         let components = components(path)?;
         let [part, directories @ .., file] = &components[..] else { return Err(io::ErrorKind::InvalidInput.into()) };
         let mut parts = self.parts.borrow_mut();
@@ -77,11 +77,11 @@ impl Settings {
         for component in directories {
             at = openat(&at, *component, directory, Mode::empty())?;
         }
-        Ok(openat(&at, *file, CAREFUL | access, Mode::empty())?)
+        Ok(openat(&at, *file, SAFE_OPEN_FLAGS | access, Mode::empty())?)
     }
 }
 
-const CAREFUL: OFlag = OFlag::O_NOFOLLOW.union(OFlag::O_CLOEXEC);
+const SAFE_OPEN_FLAGS: OFlag = OFlag::O_NOFOLLOW.union(OFlag::O_CLOEXEC);
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

@@ -12,8 +12,8 @@ use std::net::Ipv4Addr;
 
 use crate::kernel::netlink::wire::{Attributes, NLM_F_CREATE};
 use crate::kernel::netlink::{Message, NetlinkSocket};
-use crate::model::intent::{Seal, SealedPeer};
-use crate::model::{Course, Sealing, Way};
+use crate::model::intent::{EncryptedPeer, Seal};
+use crate::model::{IpsecSelector, IpsecState, SaId};
 
 /// The mark of packets that have to be sealed.
 pub(crate) const MARK: u32 = 0x534b_4550;
@@ -55,9 +55,9 @@ const AT_TEMPLATE_REQUEST_ID: usize = 44;
 
 /// A C structure being written: in the host's octet order, each number where its alignment puts it.
 #[derive(Default)]
-struct Structure(Vec<u8>);
+struct StructWriter(Vec<u8>);
 
-impl Structure {
+impl StructWriter {
     fn put(&mut self, octets: &[u8]) -> &mut Self {
         self.0.extend_from_slice(octets);
         self
@@ -74,9 +74,9 @@ impl Structure {
     }
 
     /// `struct xfrm_selector`: from one address to another, over UDP to a port. Unspecified addresses stand for any.
-    fn selector(&mut self, course: Course) -> &mut Self {
+    fn selector(&mut self, course: IpsecSelector) -> &mut Self {
         let length = |address: Ipv4Addr| if address.is_unspecified() { 0 } else { 32 };
-        let Course { from, to, port } = course;
+        let IpsecSelector { from, to, port } = course;
         let port_mask: u16 = if port == 0 { 0 } else { u16::MAX };
         self.address(to).address(from);
         self.put(&port.to_be_bytes()).put(&port_mask.to_be_bytes()).zeros(4);
@@ -84,7 +84,7 @@ impl Structure {
     }
 
     /// `struct xfrm_id`.
-    fn id(&mut self, way: Way) -> &mut Self {
+    fn id(&mut self, way: SaId) -> &mut Self {
         self.address(way.to).put(&way.spi.to_be_bytes()).put(&[ESP]).zeros(3)
     }
 
@@ -94,14 +94,14 @@ impl Structure {
     }
 }
 
-fn mark(request: &mut Message) {
+fn add_mark_attribute(request: &mut Message) {
     request.bytes(XFRMA_MARK, &[MARK.to_ne_bytes(), u32::MAX.to_ne_bytes()].concat());
 }
 
 /// Adds a security association that encrypts or decrypts packets in one direction.
-pub(crate) fn add_association(socket: &NetlinkSocket, way: Way, seal: &Seal) -> io::Result<()> {
-    let mut info = Structure::default();
-    info.selector(Course { from: way.from, to: way.to, port: 0 }).id(way).address(way.from).lifetimes();
+pub(crate) fn add_association(socket: &NetlinkSocket, way: SaId, seal: &Seal) -> io::Result<()> {
+    let mut info = StructWriter::default();
+    info.selector(IpsecSelector { from: way.from, to: way.to, port: 0 }).id(way).address(way.from).lifetimes();
     // Statistics and sequence number; then who asks, the family, and transport mode without a window or flags.
     info.zeros(16).put(&REQUEST_ID.to_ne_bytes()).put(&IPV4.to_ne_bytes()).zeros(ASSOCIATION - 214);
     let mut request = Message::new(XFRM_MSG_NEWSA, NLM_F_CREATE, &info.0);
@@ -115,57 +115,57 @@ pub(crate) fn add_association(socket: &NetlinkSocket, way: Way, seal: &Seal) -> 
 }
 
 /// Removes one.
-pub(crate) fn remove_association(socket: &NetlinkSocket, way: Way) -> io::Result<()> {
+pub(crate) fn remove_association(socket: &NetlinkSocket, way: SaId) -> io::Result<()> {
     // `struct xfrm_usersa_id`.
-    let mut id = Structure::default();
+    let mut id = StructWriter::default();
     id.address(way.to).put(&way.spi.to_be_bytes()).put(&IPV4.to_ne_bytes()).put(&[ESP, 0]);
     socket.request(Message::new(XFRM_MSG_DELSA, 0, &id.0))
 }
 
 /// Sets the policy that encrypts marked packets of the course with an association; without one, they are blocked.
-pub(crate) fn set_policy(socket: &NetlinkSocket, course: Course, spi: Option<u32>) -> io::Result<()> {
+pub(crate) fn set_policy(socket: &NetlinkSocket, course: IpsecSelector, spi: Option<u32>) -> io::Result<()> {
     let (action, priority): (u8, u32) = if spi.is_some() { (0, 1) } else { (XFRM_POLICY_BLOCK, 2) };
-    let mut info = Structure::default();
+    let mut info = StructWriter::default();
     info.selector(course).lifetimes().put(&priority.to_ne_bytes()).zeros(4);
     info.put(&[XFRM_POLICY_OUT, action]).zeros(POLICY - 162);
     let mut request = Message::new(XFRM_MSG_UPDPOLICY, NLM_F_CREATE, &info.0);
     if let Some(spi) = spi {
-        let mut template = Structure::default();
-        template.id(Way { from: course.from, to: course.to, spi }).put(&IPV4.to_ne_bytes()).zeros(2);
+        let mut template = StructWriter::default();
+        template.id(SaId { from: course.from, to: course.to, spi }).put(&IPV4.to_ne_bytes()).zeros(2);
         template.address(course.from).put(&REQUEST_ID.to_ne_bytes()).zeros(4).put(&[0xff; 12]);
         request.bytes(XFRMA_TMPL, &template.0);
     }
-    mark(&mut request);
+    add_mark_attribute(&mut request);
     socket.request(request)
 }
 
 /// Removes the rule for a course.
-pub(crate) fn remove_policy(socket: &NetlinkSocket, course: Course) -> io::Result<()> {
-    let mut id = Structure::default();
+pub(crate) fn remove_policy(socket: &NetlinkSocket, course: IpsecSelector) -> io::Result<()> {
+    let mut id = StructWriter::default();
     id.selector(course).zeros(4).put(&[XFRM_POLICY_OUT]).zeros(3);
     let mut request = Message::new(XFRM_MSG_DELPOLICY, 0, &id.0);
-    mark(&mut request);
+    add_mark_attribute(&mut request);
     socket.request(request)
 }
 
 /// All that is ours in the socket's namespace.
-pub(crate) fn list(socket: &NetlinkSocket) -> io::Result<Sealing> {
+pub(crate) fn list(socket: &NetlinkSocket) -> io::Result<IpsecState> {
     let dump = |kind| socket.dump(Message::new(kind, 0, &[]));
-    let associations = dump(XFRM_MSG_GETSA)?.iter().filter_map(|answer| association(answer)).collect();
-    let policies = dump(XFRM_MSG_GETPOLICY)?.iter().filter_map(|answer| policy(answer)).collect();
-    Ok(Sealing { complete: true, associations, policies })
+    let associations = dump(XFRM_MSG_GETSA)?.iter().filter_map(|answer| parse_association(answer)).collect();
+    let policies = dump(XFRM_MSG_GETPOLICY)?.iter().filter_map(|answer| parse_policy(answer)).collect();
+    Ok(IpsecState { complete: true, associations, policies })
 }
 
-fn word(octets: &[u8], at: usize) -> Option<[u8; 4]> {
+fn four_bytes_at(octets: &[u8], at: usize) -> Option<[u8; 4]> {
     octets.get(at..at + 4)?.try_into().ok()
 }
 
-fn association(answer: &[u8]) -> Option<(Way, Seal)> {
-    let is_ours = u32::from_ne_bytes(word(answer, AT_REQUEST_ID)?) == REQUEST_ID;
-    let way = Way {
-        from: word(answer, AT_SOURCE)?.into(),
-        to: word(answer, 56)?.into(),
-        spi: u32::from_be_bytes(word(answer, AT_SPI)?),
+fn parse_association(answer: &[u8]) -> Option<(SaId, Seal)> {
+    let is_ours = u32::from_ne_bytes(four_bytes_at(answer, AT_REQUEST_ID)?) == REQUEST_ID;
+    let way = SaId {
+        from: four_bytes_at(answer, AT_SOURCE)?.into(),
+        to: four_bytes_at(answer, 56)?.into(),
+        spi: u32::from_be_bytes(four_bytes_at(answer, AT_SPI)?),
     };
     let algorithm = Attributes::after(answer, ASSOCIATION).get(XFRMA_ALG_AEAD)?.payload;
     let key = algorithm.get(AEAD_HEADER..)?.try_into().ok();
@@ -173,19 +173,19 @@ fn association(answer: &[u8]) -> Option<(Way, Seal)> {
     is_ours.then_some((way, Seal(key.unwrap_or_default())))
 }
 
-fn policy(answer: &[u8]) -> Option<(Course, Option<u32>)> {
+fn parse_policy(answer: &[u8]) -> Option<(IpsecSelector, Option<u32>)> {
     let attributes = Attributes::after(answer, POLICY);
     let marked = attributes.get(XFRMA_MARK).and_then(|mark| mark.u32()) == Some(MARK);
     let out = answer.get(AT_DIRECTION) == Some(&XFRM_POLICY_OUT);
-    let course = Course {
-        from: word(answer, 16)?.into(),
-        to: word(answer, 0)?.into(),
+    let course = IpsecSelector {
+        from: four_bytes_at(answer, 16)?.into(),
+        to: four_bytes_at(answer, 0)?.into(),
         port: u16::from_be_bytes(answer.get(32..34)?.try_into().ok()?),
     };
     let spi = match attributes.get(XFRMA_TMPL) {
         Some(template) => {
-            let ours = word(template.payload, AT_TEMPLATE_REQUEST_ID)? == REQUEST_ID.to_ne_bytes();
-            Some(u32::from_be_bytes(word(template.payload, AT_TEMPLATE_SPI)?)).filter(|_| ours)
+            let ours = four_bytes_at(template.payload, AT_TEMPLATE_REQUEST_ID)? == REQUEST_ID.to_ne_bytes();
+            Some(u32::from_be_bytes(four_bytes_at(template.payload, AT_TEMPLATE_SPI)?)).filter(|_| ours)
         }
         None if answer.get(AT_ACTION) == Some(&XFRM_POLICY_BLOCK) => None,
         None => return None,
@@ -197,8 +197,8 @@ fn policy(answer: &[u8]) -> Option<(Course, Option<u32>)> {
 ///
 /// # Errors
 /// Why it cannot.
-pub(crate) fn try_out(socket: &NetlinkSocket) -> io::Result<()> {
-    let way = Way { from: Ipv4Addr::LOCALHOST, to: Ipv4Addr::LOCALHOST, spi: 0x100 };
+pub(crate) fn probe_support(socket: &NetlinkSocket) -> io::Result<()> {
+    let way = SaId { from: Ipv4Addr::LOCALHOST, to: Ipv4Addr::LOCALHOST, spi: 0x100 };
     match add_association(socket, way, &Seal::default()) {
         // Another process is probing at the same time.
         Err(failure) if failure.raw_os_error() == Some(nix::libc::EEXIST) => Ok(()),
@@ -208,12 +208,12 @@ pub(crate) fn try_out(socket: &NetlinkSocket) -> io::Result<()> {
 
 /// Reconciles the kernel's associations and policies with `wanted`. New keys are installed before packets are encrypted
 /// with them.
-pub(crate) fn change(socket: &NetlinkSocket, before: &Sealing, wanted: &Sealing) -> io::Result<()> {
-    let (replaced, unused) = outdated(before, wanted);
+pub(crate) fn reconcile(socket: &NetlinkSocket, before: &IpsecState, wanted: &IpsecState) -> io::Result<()> {
+    let (replaced, unused) = outdated_associations(before, wanted);
     for way in replaced {
         remove_association(socket, way)?;
     }
-    for (way, seal) in wanted.associations.iter().filter(|(way, seal)| !before.has(**way, seal)) {
+    for (way, seal) in wanted.associations.iter().filter(|(way, seal)| !before.has_association(**way, seal)) {
         if before.associations.contains_key(way) {
             remove_association(socket, *way)?;
         }
@@ -235,7 +235,7 @@ pub(crate) fn change(socket: &NetlinkSocket, before: &Sealing, wanted: &Sealing)
 
 /// The associations that are wanted no more: those that have to make room for one from another address, since the kernel knows each by
 /// its receiver and its index alone, and the rest.
-fn outdated(before: &Sealing, wanted: &Sealing) -> (Vec<Way>, Vec<Way>) {
+fn outdated_associations(before: &IpsecState, wanted: &IpsecState) -> (Vec<SaId>, Vec<SaId>) {
     let needed: BTreeSet<_> = wanted.associations.keys().map(|way| (way.to, way.spi)).collect();
     let unwanted = before.associations.keys().copied().filter(|way| !wanted.associations.contains_key(way));
     unwanted.partition(|way| needed.contains(&(way.to, way.spi)))
@@ -243,17 +243,17 @@ fn outdated(before: &Sealing, wanted: &Sealing) -> (Vec<Way>, Vec<Way>) {
 
 /// The desired IPsec state for a node's keys: its associations with peers, and its policies. Peers know the node as
 /// `own`; locally its packets have the address `local`.
-pub(crate) fn sealing(own: Ipv4Addr, local: Ipv4Addr, port: u16, peers: Option<&[SealedPeer]>) -> Sealing {
+pub(crate) fn desired_state(own: Ipv4Addr, local: Ipv4Addr, port: u16, peers: Option<&[EncryptedPeer]>) -> IpsecState {
     // What has to be sealed and cannot be stays here.
-    let any = Course { from: Ipv4Addr::UNSPECIFIED, to: Ipv4Addr::UNSPECIFIED, port };
+    let any = IpsecSelector { from: Ipv4Addr::UNSPECIFIED, to: Ipv4Addr::UNSPECIFIED, port };
     let mut sealing =
-        Sealing { complete: peers.is_some(), associations: BTreeMap::new(), policies: [(any, None)].into() };
+        IpsecState { complete: peers.is_some(), associations: BTreeMap::new(), policies: [(any, None)].into() };
     for peer in peers.unwrap_or_default() {
-        let out = Way { from: local, to: peer.node, spi: spi(own, peer.outgoing.number) };
+        let out = SaId { from: local, to: peer.node, spi: spi(own, peer.outgoing.number) };
         sealing.associations.insert(out, peer.outgoing.seal);
-        sealing.policies.insert(Course { from: local, to: peer.node, port }, Some(out.spi));
+        sealing.policies.insert(IpsecSelector { from: local, to: peer.node, port }, Some(out.spi));
         for key in &peer.incoming {
-            let way = Way { from: peer.node, to: local, spi: spi(peer.node, key.number) };
+            let way = SaId { from: peer.node, to: local, spi: spi(peer.node, key.number) };
             sealing.associations.insert(way, key.seal);
         }
     }
@@ -269,17 +269,17 @@ fn spi(from: Ipv4Addr, number: u32) -> u32 {
 mod tests {
     use super::*;
     use crate::kernel::netlink::wire::HEADER_LENGTH;
-    use crate::model::intent::NumberedSeal;
+    use crate::model::intent::NumberedEspKey;
 
     #[test]
     fn an_association_makes_room_for_the_same_from_another_address() {
         let [own, inner, node] = [1, 2, 3].map(|host| Ipv4Addr::new(192, 0, 2, host));
-        let key = NumberedSeal { number: 1, seal: Seal::default() };
-        let peers = [SealedPeer { node, outgoing: key, incoming: vec![key] }];
-        let [before, wanted] = [own, inner].map(|local| sealing(own, local, 4789, Some(peers.as_slice())));
-        let (replaced, unused) = outdated(&before, &wanted);
-        assert_eq!(replaced, [Way { from: own, to: node, spi: spi(own, 1) }]);
-        assert_eq!(unused, [Way { from: node, to: own, spi: spi(node, 1) }]);
+        let key = NumberedEspKey { number: 1, seal: Seal::default() };
+        let peers = [EncryptedPeer { node, outgoing: key, incoming: vec![key] }];
+        let [before, wanted] = [own, inner].map(|local| desired_state(own, local, 4789, Some(peers.as_slice())));
+        let (replaced, unused) = outdated_associations(&before, &wanted);
+        assert_eq!(replaced, [SaId { from: own, to: node, spi: spi(own, 1) }]);
+        assert_eq!(unused, [SaId { from: node, to: own, spi: spi(node, 1) }]);
     }
 
     #[test]
@@ -288,9 +288,9 @@ mod tests {
         answer[AT_REQUEST_ID..AT_REQUEST_ID + 4].copy_from_slice(&REQUEST_ID.to_ne_bytes());
         attributes.bytes(XFRMA_ALG_AEAD, &[7; AEAD_HEADER + 20]);
         answer.extend(attributes.finish(1).split_off(HEADER_LENGTH));
-        assert!(association(&answer).is_some_and(|(_, seal)| seal == Seal([7; 20])));
+        assert!(parse_association(&answer).is_some_and(|(_, seal)| seal == Seal([7; 20])));
         skep_test_support::fuzz_bytes::each(&[answer, vec![0; POLICY + 64]], |answer| {
-            let _ = (association(answer), policy(answer));
+            let _ = (parse_association(answer), parse_policy(answer));
         });
     }
 }

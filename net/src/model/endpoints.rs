@@ -14,30 +14,30 @@ use crate::model::ids::{NetworkId, ServiceId};
 use crate::model::intent::{EndpointKey, OverlayEndpoint};
 
 /// An endpoint's key in the service index.
-type Member = (NetworkId, Option<ServiceId>, Ipv4Addr);
+type ServiceKey = (NetworkId, Option<ServiceId>, Ipv4Addr);
 
 /// One endpoint for each address of a network. Cheap to clone and to diff against a clone.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(from = "KeyedSet<OverlayEndpoint>", into = "KeyedSet<OverlayEndpoint>")]
 pub struct Endpoints {
     all: KeyedSet<OverlayEndpoint>,
-    members: OrdSet<Member>,
+    members: OrdSet<ServiceKey>,
 }
 
 impl Endpoints {
     /// Adds an endpoint, replacing any with the same address.
     pub fn insert(&mut self, endpoint: impl Into<Arc<OverlayEndpoint>>) {
         let endpoint = endpoint.into();
-        let new = member(&endpoint);
+        let new = service_key(&endpoint);
         if let Some(old) = self.all.insert(endpoint) {
-            self.members.remove(&member(&old));
+            self.members.remove(&service_key(&old));
         }
         self.members.insert(new);
     }
 
     /// Removes the endpoint with this network and address.
     pub fn remove(&mut self, key: &EndpointKey) -> Option<Arc<OverlayEndpoint>> {
-        self.all.remove(key).inspect(|old| _ = self.members.remove(&member(old)))
+        self.all.remove(key).inspect(|old| _ = self.members.remove(&service_key(old)))
     }
 
     /// Takes out all that do not stay.
@@ -48,12 +48,18 @@ impl Endpoints {
     }
 
     /// All endpoints on a network.
-    pub fn on(&self, network: &NetworkId) -> impl Iterator<Item = &Arc<OverlayEndpoint>> + use<'_> {
+    pub fn on_network(&self, network: &NetworkId) -> impl Iterator<Item = &Arc<OverlayEndpoint>> + use<'_> {
         self.all.range((network.clone(), Ipv4Addr::UNSPECIFIED)..=(network.clone(), Ipv4Addr::BROADCAST))
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `on_network`")]
+    pub fn on(&self, network: &NetworkId) -> impl Iterator<Item = &Arc<OverlayEndpoint>> + use<'_> {
+        self.on_network(network)
+    }
+
     /// A service's endpoints on a network; with `None`, those without a service.
-    pub(crate) fn of(
+    pub(crate) fn for_service(
         &self,
         network: &NetworkId,
         service: Option<&ServiceId>,
@@ -64,7 +70,7 @@ impl Endpoints {
     }
 }
 
-fn member(endpoint: &OverlayEndpoint) -> Member {
+fn service_key(endpoint: &OverlayEndpoint) -> ServiceKey {
     (endpoint.network.clone(), endpoint.service.clone(), endpoint.address)
 }
 
@@ -86,7 +92,7 @@ impl Eq for Endpoints {}
 
 impl From<KeyedSet<OverlayEndpoint>> for Endpoints {
     fn from(all: KeyedSet<OverlayEndpoint>) -> Self {
-        Self { members: all.iter().map(|endpoint| member(endpoint)).collect(), all }
+        Self { members: all.iter().map(|endpoint| service_key(endpoint)).collect(), all }
     }
 }
 

@@ -254,7 +254,7 @@ impl Keyed for OverlayEndpoint {
 impl OverlayEndpoint {
     /// Whether it still answers existing connections. A task that is neither serving nor draining is on a node that is
     /// down.
-    pub(crate) fn is_there(&self) -> bool {
+    pub(crate) fn is_reachable(&self) -> bool {
         self.service.is_none() || self.serving || self.draining
     }
 
@@ -357,23 +357,31 @@ impl fmt::Debug for Seal {
 
 /// An encryption key with its sequence number in the rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NumberedSeal {
+pub struct NumberedEspKey {
     /// Grows by one with each.
     pub number: u32,
     /// The key.
     pub seal: Seal,
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `NumberedEspKey`")]
+pub type NumberedSeal = NumberedEspKey;
+
 /// A node with which packets of encrypted overlays are exchanged.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SealedPeer {
+pub struct EncryptedPeer {
     /// Its data-path address.
     pub node: Ipv4Addr,
     /// The key for packets to it.
-    pub outgoing: NumberedSeal,
+    pub outgoing: NumberedEspKey,
     /// The keys accepted for packets from it: the last eight at most.
-    pub incoming: Vec<NumberedSeal>,
+    pub incoming: Vec<NumberedEspKey>,
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `EncryptedPeer`")]
+pub type SealedPeer = EncryptedPeer;
 
 /// UDP port of VXLAN (RFC 7348, section 5), where a swarm has chosen no other.
 pub(crate) const VXLAN_PORT: u16 = 4789;
@@ -410,7 +418,7 @@ pub struct NodeIntent {
     pub services: Services,
     /// The other nodes on encrypted overlays. `None` while the keys are not known: those in the kernel stay. **On no disk.**
     #[serde(skip)]
-    pub sealed: Option<Vec<SealedPeer>>,
+    pub sealed: Option<Vec<EncryptedPeer>>,
 }
 
 impl NodeIntent {
@@ -430,9 +438,9 @@ impl NodeIntent {
     }
 
     /// Drops the endpoints and services of networks that are not listed. `known` is assumed to have none.
-    pub(crate) fn without_strays(&self, known: Option<&Self>) -> Self {
+    pub(crate) fn without_orphans(&self, known: Option<&Self>) -> Self {
         let listed: BTreeSet<&NetworkId> = self.networks.iter().map(|network| &network.id).collect();
-        let (known, mut kept) = (self.on_same_networks(known), self.clone());
+        let (known, mut kept) = (self.validated_baseline(known), self.clone());
         for stray in self.endpoints.new_since(&known.endpoints).filter(|it| !listed.contains(&it.network)) {
             kept.endpoints.remove(&stray.key());
         }
@@ -443,12 +451,12 @@ impl NodeIntent {
     }
 
     /// The baseline that needs no validation: `known` if it has the same networks, otherwise an intent without members.
-    fn on_same_networks(&self, known: Option<&Self>) -> Self {
-        known.filter(|known| known.networks == self.networks).map_or_else(|| self.frame(), Self::clone)
+    fn validated_baseline(&self, known: Option<&Self>) -> Self {
+        known.filter(|known| known.networks == self.networks).map_or_else(|| self.without_members(), Self::clone)
     }
 
     /// A copy without endpoints and services.
-    pub(crate) fn frame(&self) -> Self {
+    pub(crate) fn without_members(&self) -> Self {
         Self {
             node_id: self.node_id.clone(),
             networks: self.networks.clone(),
@@ -472,8 +480,8 @@ impl NodeIntent {
     /// The endpoints that may have connections and are gone in `after`, or no longer take new ones.
     pub(crate) fn lost_endpoints<'a>(&'a self, after: &'a Self) -> impl Iterator<Item = &'a OverlayEndpoint> {
         after.endpoints.since(&self.endpoints).filter_map(|(then, now)| {
-            let then = then.filter(|then| then.is_there())?;
-            now.is_none_or(|now| !now.is_there() || then.serving && !now.serving).then_some(then.as_ref())
+            let then = then.filter(|then| then.is_reachable())?;
+            now.is_none_or(|now| !now.is_reachable() || then.serving && !now.serving).then_some(then.as_ref())
         })
     }
 
@@ -506,7 +514,7 @@ impl NodeIntent {
         if self.services.len() > SERVICES_MAX {
             return invalid("node", &format!("its networks have more than {SERVICES_MAX} services"));
         }
-        let known = self.on_same_networks(known);
+        let known = self.validated_baseline(known);
         for endpoint in self.endpoints.new_since(&known.endpoints) {
             endpoint.validate(networks.get(&endpoint.network).copied())?;
         }
@@ -525,20 +533,22 @@ impl ServiceIntent {
         network: Option<&OverlayIntent>,
         mut is_taken: impl FnMut(PortNumber) -> bool,
     ) -> Result<()> {
-        let Some(network) = network else { return self.refuse("its network is not listed") };
+        let Some(network) = network else { return self.validation_error("its network is not listed") };
         if !self.ports.is_empty() && !network.ingress {
-            return self.refuse("ports are published on a network that is not the ingress network");
+            return self.validation_error("ports are published on a network that is not the ingress network");
         }
         if self.vip.is_some_and(|vip| network.subnet_of(vip).is_none()) {
-            return self.refuse("its virtual address is outside of its network's subnet");
+            return self.validation_error("its virtual address is outside of its network's subnet");
         }
         match self.ports.iter().find(|port| is_taken(port.number())) {
-            Some(port) => self.refuse(&format!("port {}/{} is published twice", port.published, port.protocol)),
+            Some(port) => {
+                self.validation_error(&format!("port {}/{} is published twice", port.published, port.protocol))
+            }
             None => Ok(()),
         }
     }
 
-    fn refuse(&self, reason: &str) -> Result<()> {
+    fn validation_error(&self, reason: &str) -> Result<()> {
         invalid(&format!("service {}", self.name), reason)
     }
 }
@@ -556,10 +566,10 @@ impl OverlayIntent {
     }
 
     /// Maps an address on the network to the IPv4 address by which intents identify it.
-    pub(crate) fn ipv4_of(&self, address: IpAddr) -> Option<Ipv4Addr> {
+    pub(crate) fn canonical_ipv4(&self, address: IpAddr) -> Option<Ipv4Addr> {
         match address {
             IpAddr::V4(address) => Some(address),
-            IpAddr::V6(address) => crate::model::ipv6::ipv4_beside(self.ipv6_subnet?, address),
+            IpAddr::V6(address) => crate::model::ipv6::extract_ipv4(self.ipv6_subnet?, address),
         }
     }
 

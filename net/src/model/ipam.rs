@@ -78,11 +78,11 @@ pub(crate) fn lowest_free(subnet: &Ipv4Net, range: Option<&Ipv4Net>, used: &BTre
     let address = |number| u32::try_from(number).ok().map(Ipv4Addr::from_bits);
     let used = used.range(range.network()..).map(|address| number(*address));
     let fits = |candidate| address(candidate).is_some_and(|address| is_host_address(subnet, address));
-    lowest(number(range.network())..=number(range.broadcast()), used, fits).and_then(address)
+    lowest_unused(number(range.network())..=number(range.broadcast()), used, fits).and_then(address)
 }
 
 /// The lowest number of `range` that is not in `used`, which are in order, and that fits.
-pub(crate) fn lowest(
+pub(crate) fn lowest_unused(
     range: RangeInclusive<u128>,
     used: impl Iterator<Item = u128>,
     fits: impl Fn(u128) -> bool,

@@ -13,12 +13,12 @@ use crate::model::ids::MacAddress;
 use crate::model::ipam;
 
 /// The prefix length of a site's unique local prefix (RFC 4193, section 3.1).
-const SITE: u8 = 48;
+const SITE_PREFIX_LEN: u8 = 48;
 /// One network of a site, in bits (RFC 4291, section 2.5.4).
-const NETWORK: u8 = 64;
+const SUBNET_PREFIX_LEN: u8 = 64;
 
 /// The largest packet that each link has to take (RFC 8200, section 5), in octets: the kernel has no IPv6 on one that does not.
-pub(crate) const LEAST_MTU: u32 = 1280;
+pub(crate) const MIN_MTU: u32 = 1280;
 
 /// What links give themselves (RFC 4291, section 2.5.6).
 pub(crate) const LINK_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 64);
@@ -45,7 +45,7 @@ impl Ipv6Pool {
     ///
     /// # Errors
     /// A message that describes the inconsistency.
-    pub(crate) fn settle(&self, site: &str, taken: &[Ipv6Net]) -> Result<Self, String> {
+    pub(crate) fn with_defaults(&self, site: &str, taken: &[Ipv6Net]) -> Result<Self, String> {
         let subnet = match self.subnet {
             Some(subnet) => subnet.trunc(),
             None => first_free(site_prefix(site), taken).ok_or("no IPv6 subnet of this machine is free")?,
@@ -76,7 +76,8 @@ impl Ipv6Pool {
         let range = self.ip_range.unwrap_or(subnet);
         let used = used.range(range.network()..).map(|address| address.to_bits());
         let fits = |candidate| is_host_address(&subnet, Ipv6Addr::from_bits(candidate));
-        ipam::lowest(range.network().to_bits()..=range.broadcast().to_bits(), used, fits).map(Ipv6Addr::from_bits)
+        ipam::lowest_unused(range.network().to_bits()..=range.broadcast().to_bits(), used, fits)
+            .map(Ipv6Addr::from_bits)
     }
 }
 
@@ -92,14 +93,14 @@ pub(crate) fn link_local(mac: MacAddress) -> Ipv6Addr {
 }
 
 /// The IPv6 address that embeds an overlay's IPv4 address: it needs no allocation, and every node can derive it.
-pub(crate) fn beside(subnet: Ipv6Net, address: Ipv4Addr) -> Ipv6Addr {
+pub(crate) fn embed_ipv4(subnet: Ipv6Net, address: Ipv4Addr) -> Ipv6Addr {
     Ipv6Addr::from_bits(subnet.network().to_bits() | u128::from(address.to_bits()))
 }
 
 /// The IPv4 address embedded in an overlay's IPv6 address.
-pub(crate) fn ipv4_beside(subnet: Ipv6Net, address: Ipv6Addr) -> Option<Ipv4Addr> {
+pub(crate) fn extract_ipv4(subnet: Ipv6Net, address: Ipv6Addr) -> Option<Ipv4Addr> {
     let low = Ipv4Addr::from_bits(address.to_bits() as u32);
-    (beside(subnet, low) == address).then_some(low)
+    (embed_ipv4(subnet, low) == address).then_some(low)
 }
 
 /// Whether two networks have an address in common.
@@ -110,7 +111,7 @@ pub(crate) fn overlap(a: &Ipv6Net, b: &Ipv6Net) -> bool {
 /// A unique local prefix that follows from 40 random bits, written in hexadecimal digits (RFC 4193).
 fn site_prefix(site: &str) -> Ipv6Net {
     let random = site.get(..10).and_then(|digits| u128::from_str_radix(digits, 16).ok()).unwrap_or_default();
-    Ipv6Net::new_assert(Ipv6Addr::from_bits(0xfd << 120 | random << 80), SITE)
+    Ipv6Net::new_assert(Ipv6Addr::from_bits(0xfd << 120 | random << 80), SITE_PREFIX_LEN)
 }
 
 /// A random unique local subnet (RFC 4193).
@@ -119,11 +120,11 @@ pub fn unique_local_subnet() -> Ipv6Net {
     let random = random_id();
     let subnet = random.get(10..14).and_then(|digits| u128::from_str_radix(digits, 16).ok()).unwrap_or_default();
     let site = site_prefix(&random).network().to_bits();
-    Ipv6Net::new_assert(Ipv6Addr::from_bits(site | subnet << 64), NETWORK)
+    Ipv6Net::new_assert(Ipv6Addr::from_bits(site | subnet << 64), SUBNET_PREFIX_LEN)
 }
 
 fn first_free(site: Ipv6Net, taken: &[Ipv6Net]) -> Option<Ipv6Net> {
-    site.subnets(NETWORK).ok()?.find(|subnet| !taken.iter().any(|other| overlap(subnet, other)))
+    site.subnets(SUBNET_PREFIX_LEN).ok()?.find(|subnet| !taken.iter().any(|other| overlap(subnet, other)))
 }
 
 #[cfg(test)]
@@ -134,10 +135,10 @@ mod tests {
     #[test]
     fn what_was_not_asked_for_is_this_machines_own() {
         let site = "0123456789abcdef";
-        let first = Ipv6Pool::default().settle(site, &[]).unwrap();
+        let first = Ipv6Pool::default().with_defaults(site, &[]).unwrap();
         assert_eq!(first.subnet.unwrap().to_string(), "fd01:2345:6789::/64");
         assert_eq!(first.gateway.unwrap().to_string(), "fd01:2345:6789::1");
-        let second = Ipv6Pool::default().settle(site, &[first.subnet.unwrap()]).unwrap();
+        let second = Ipv6Pool::default().with_defaults(site, &[first.subnet.unwrap()]).unwrap();
         assert_eq!(second.subnet.unwrap().to_string(), "fd01:2345:6789:1::/64");
         let gateway = first.gateway.unwrap();
         let used = BTreeSet::from([gateway, "fd01:2345:6789::2".parse().unwrap()]);
@@ -158,7 +159,7 @@ mod tests {
             ("2001:db8::/64", "2001:db8::", "cannot be the gateway"),
             ("2001:db8::/127", "2001:db8::1", "no room for hosts"),
         ] {
-            let error = pool(subnet, gateway).settle("", &[]).unwrap_err();
+            let error = pool(subnet, gateway).with_defaults("", &[]).unwrap_err();
             assert!(error.contains(words), "{error}");
         }
     }

@@ -72,7 +72,7 @@ pub struct Vlan {
 
 impl Vlan {
     /// Parses a Docker-style VLAN name such as `eth0.50`.
-    pub(crate) fn named(name: &str) -> Option<Self> {
+    pub(crate) fn parse_name(name: &str) -> Option<Self> {
         let (link, id) = name.rsplit_once('.')?;
         let id = id.parse().ok().filter(|id| (1..=4094).contains(id))?;
         Some(Self { link: link.to_owned(), id })
@@ -84,7 +84,10 @@ impl Parent {
     ///
     /// # Errors
     /// Returns a message that describes the invalid option.
-    pub(crate) fn read(driver: NetworkDriver, options: &BTreeMap<String, String>) -> Result<Option<Self>, String> {
+    pub(crate) fn from_options(
+        driver: NetworkDriver,
+        options: &BTreeMap<String, String>,
+    ) -> Result<Option<Self>, String> {
         let (name, option, modes): (_, _, &[(&str, Sharing)]) = match driver {
             NetworkDriver::Macvlan => (
                 "macvlan",
@@ -131,9 +134,9 @@ mod tests {
 
     #[test]
     fn a_vlan_is_named_after_its_link() {
-        assert_eq!(Vlan::named("eth0.50"), Some(Vlan { link: "eth0".to_owned(), id: 50 }));
+        assert_eq!(Vlan::parse_name("eth0.50"), Some(Vlan { link: "eth0".to_owned(), id: 50 }));
         for other in ["eth0", "eth0.", "eth0.0", "eth0.4095", "eth0.x"] {
-            assert_eq!(Vlan::named(other), None, "{other}");
+            assert_eq!(Vlan::parse_name(other), None, "{other}");
         }
     }
 
@@ -141,7 +144,7 @@ mod tests {
     fn options_say_which_link_and_how() {
         let read = |driver, options: &[(&str, &str)]| {
             let options = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-            Parent::read(driver, &options)
+            Parent::from_options(driver, &options)
         };
         let parent = |sharing| Some(Parent { link: "eth0".to_owned(), sharing });
         let (macvlan, ipvlan) = (NetworkDriver::Macvlan, NetworkDriver::Ipvlan);

@@ -33,14 +33,14 @@ use crate::model::ruleset::Ruleset;
 
 /// A network namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Place {
+pub(crate) enum NetnsId {
     /// The one this process is in.
     Host,
     /// The one whose file below RUN_ROOT/netns has this name.
     Named(String),
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for NetnsId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Host => f.write_str("the host's namespace"),
@@ -52,17 +52,17 @@ impl fmt::Display for Place {
 /// Namespaces and what is in them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Plan {
-    pub(crate) places: BTreeMap<Place, Space>,
+    pub(crate) places: BTreeMap<NetnsId, NetnsState>,
 }
 
 impl Plan {
     /// The content of a namespace, which comes into being if need be.
-    pub(crate) fn space(&mut self, place: &Place) -> &mut Space {
+    pub(crate) fn namespace_mut(&mut self, place: &NetnsId) -> &mut NetnsState {
         self.places.entry(place.clone()).or_default()
     }
 
     /// Fills in the rulesets of observed tables whose fingerprints match those in `known`.
-    pub(crate) fn recognise(&mut self, known: &Self) {
+    pub(crate) fn adopt_known_rulesets(&mut self, known: &Self) {
         for (place, space) in &mut self.places {
             let Some(known) = known.places.get(place) else { continue };
             for (seen, known) in [
@@ -90,7 +90,7 @@ impl Family {
     pub(crate) const ALL: [Self; 2] = [Self::Ipv4, Self::Ipv6];
 
     /// That of an address.
-    pub(crate) fn of(address: IpAddr) -> Self {
+    pub(crate) fn from_address(address: IpAddr) -> Self {
         if address.is_ipv4() { Self::Ipv4 } else { Self::Ipv6 }
     }
 }
@@ -122,11 +122,11 @@ impl From<Family> for Layer {
 
 /// The content of one namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Space {
+pub(crate) struct NetnsState {
     pub(crate) links: BTreeMap<String, Link>,
     pub(crate) addresses: BTreeSet<(String, IpNet)>,
     pub(crate) routes: BTreeSet<Route>,
-    pub(crate) ways_back: BTreeSet<WayBack>,
+    pub(crate) ways_back: BTreeSet<ReturnRoute>,
     pub(crate) neighbours: BTreeMap<(String, IpAddr), MacAddress>,
     /// VXLAN forwarding entries: link and MAC address to node.
     pub(crate) forwarding: BTreeMap<(String, MacAddress), Ipv4Addr>,
@@ -141,37 +141,37 @@ pub(crate) struct Space {
     /// How the virtual services spread connections.
     pub(crate) balances: BTreeMap<u32, Balance>,
     /// The IPsec state; `None` if not planned or not observed.
-    pub(crate) sealing: Option<Sealing>,
+    pub(crate) sealing: Option<IpsecState>,
 }
 
 /// The IPsec security associations and policies that encrypt packets between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Sealing {
+pub(crate) struct IpsecState {
     /// In a plan: whether other entries are removed. They stay while the keys are unknown.
     pub(crate) complete: bool,
-    pub(crate) associations: BTreeMap<Way, Seal>,
+    pub(crate) associations: BTreeMap<SaId, Seal>,
     /// The SPI that each policy encrypts with; a policy without one blocks its packets.
-    pub(crate) policies: BTreeMap<Course, Option<u32>>,
+    pub(crate) policies: BTreeMap<IpsecSelector, Option<u32>>,
 }
 
-impl Sealing {
+impl IpsecState {
     /// Whether the observed state satisfies this plan.
     pub(crate) fn is_met_by(&self, there: &Self) -> bool {
-        let has_associations = self.associations.iter().all(|(way, seal)| there.has(*way, seal));
+        let has_associations = self.associations.iter().all(|(way, seal)| there.has_association(*way, seal));
         let has_policies = self.policies.iter().all(|(course, spi)| there.policies.get(course) == Some(spi));
         let lengths = |sealing: &Self| (sealing.associations.len(), sealing.policies.len());
         has_associations && has_policies && (!self.complete || lengths(self) == lengths(there))
     }
 
     /// Whether there is an association with this key. A kernel that is locked down shows zeros.
-    pub(crate) fn has(&self, way: Way, seal: &Seal) -> bool {
+    pub(crate) fn has_association(&self, way: SaId, seal: &Seal) -> bool {
         self.associations.get(&way).is_some_and(|there| there == seal || *there == Seal::default())
     }
 }
 
 /// Identifies a security association: source node, destination node and security parameter index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Way {
+pub(crate) struct SaId {
     pub(crate) from: Ipv4Addr,
     pub(crate) to: Ipv4Addr,
     pub(crate) spi: u32,
@@ -179,7 +179,7 @@ pub(crate) struct Way {
 
 /// An IPsec policy selector: source node, destination node and UDP port. Unspecified addresses and port 0 match any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Course {
+pub(crate) struct IpsecSelector {
     pub(crate) from: Ipv4Addr,
     pub(crate) to: Ipv4Addr,
     pub(crate) port: u16,
@@ -193,7 +193,7 @@ pub(crate) struct Firewall {
     pub(crate) ruleset: Option<Arc<Ruleset>>,
 }
 
-impl Space {
+impl NetnsState {
     /// Our table for a layer.
     pub(crate) fn table(&self, layer: Layer) -> Option<&Firewall> {
         match layer {
@@ -259,7 +259,7 @@ pub(crate) enum LinkKind {
     Bridge,
     /// One end of a pair. The pair is made by the end that is `outer`.
     Veth {
-        peer: Option<(Place, String)>,
+        peer: Option<(NetnsId, String)>,
         outer: bool,
     },
     /// A macvlan or ipvlan link in another namespace, with a host link as its parent.
@@ -298,7 +298,7 @@ impl Route {
 /// A policy route that sends replies back through the routing mesh balancer on which the request arrived, whatever the
 /// client's address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct WayBack {
+pub(crate) struct ReturnRoute {
     pub(crate) link: String,
     /// The balancer's address.
     pub(crate) entry: IpAddr,
@@ -306,7 +306,7 @@ pub(crate) struct WayBack {
 
 /// How much of a namespace is observed and reconciled.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Reach {
+pub(crate) enum NetnsScope {
     /// All of it: what is not planned there goes.
     Whole,
     /// These links and the addresses on them; and our table if `firewall`.
@@ -317,7 +317,7 @@ pub(crate) enum Reach {
 }
 
 /// The scope of a plan: everything that is observed and may be changed.
-pub(crate) type Scope = BTreeMap<Place, Reach>;
+pub(crate) type Scope = BTreeMap<NetnsId, NetnsScope>;
 
 /// Virtual services by firewall mark, with their backends and weights.
 pub(crate) type Services = BTreeMap<u32, BTreeMap<Ipv4Addr, u32>>;

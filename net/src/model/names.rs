@@ -15,7 +15,7 @@ pub const GATEWAY_BRIDGE: &str = "skep_gwbridge";
 /// Another name users know [`GATEWAY_BRIDGE`] by.
 pub(crate) const GATEWAY_BRIDGE_ALIAS: &str = "docker_gwbridge";
 /// The stored name of the network that a user calls `name`.
-pub fn of_network(name: &str) -> &str {
+pub fn canonical_network_name(name: &str) -> &str {
     if name == GATEWAY_BRIDGE_ALIAS { GATEWAY_BRIDGE } else { name }
 }
 
@@ -85,7 +85,7 @@ impl Default for Digest {
 
 impl Digest {
     /// A value's digest with the SplitMix64 finalizer: without it, consecutive values have consecutive digests.
-    pub(crate) fn mixed(value: &impl Hash) -> u64 {
+    pub(crate) fn mixed_hash(value: &impl Hash) -> u64 {
         let mut digest = Self::default();
         value.hash(&mut digest);
         let mixed = (digest.0 ^ (digest.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

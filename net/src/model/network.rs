@@ -130,8 +130,14 @@ impl NetworkDefinition {
 
     /// Whether this is its name or its whole id; the beginning of an id may be the name of another.
     #[must_use]
+    pub fn matches_name_or_id(&self, name: &str) -> bool {
+        self.name == names::canonical_network_name(name) || self.id.as_str() == name
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `matches_name_or_id`")]
     pub fn is_called(&self, name: &str) -> bool {
-        self.name == names::of_network(name) || self.id.as_str() == name
+        self.matches_name_or_id(name)
     }
 
     /// Whether containers find each other by name on it: on all bridges but the default one.

@@ -3,7 +3,7 @@
 use crate::model::ids::MacAddress;
 use crate::model::intent::Balance;
 use crate::model::ruleset::Ruleset;
-use crate::model::{Layer, Link, Place, Route, Sealing, WayBack};
+use crate::model::{IpsecState, Layer, Link, NetnsId, ReturnRoute, Route};
 use ipnet::{IpNet, Ipv4Net};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -19,144 +19,144 @@ pub(crate) enum Op {
         name: String,
     },
     RemoveService {
-        place: Place,
+        place: NetnsId,
         mark: u32,
     },
     RemoveBackend {
-        place: Place,
+        place: NetnsId,
         mark: u32,
         backend: Ipv4Addr,
     },
     RemoveNeighbour {
-        place: Place,
+        place: NetnsId,
         link: String,
         address: IpAddr,
         mac: MacAddress,
     },
     RemoveForwarding {
-        place: Place,
+        place: NetnsId,
         link: String,
         mac: MacAddress,
         node: Ipv4Addr,
     },
     RemoveRoute {
-        place: Place,
+        place: NetnsId,
         route: Route,
     },
     RemoveWayBack {
-        place: Place,
-        way: WayBack,
+        place: NetnsId,
+        way: ReturnRoute,
     },
     RemoveAddress {
-        place: Place,
+        place: NetnsId,
         link: String,
         address: IpNet,
     },
     RemoveLink {
-        place: Place,
+        place: NetnsId,
         link: String,
     },
     RemoveFirewall {
-        place: Place,
+        place: NetnsId,
         layer: Layer,
     },
     /// Makes a link, down; a pair of veths by its outer end.
     AddLink {
-        place: Place,
+        place: NetnsId,
         name: String,
         link: Link,
         inner_mac: Option<MacAddress>,
     },
     /// Sets everything of a link that can be set, but for up.
     ChangeLink {
-        place: Place,
+        place: NetnsId,
         name: String,
         link: Link,
     },
     AddAddress {
-        place: Place,
+        place: NetnsId,
         link: String,
         address: IpNet,
     },
     SetNeighbour {
-        place: Place,
+        place: NetnsId,
         link: String,
         address: IpAddr,
         mac: MacAddress,
     },
     SetForwarding {
-        place: Place,
+        place: NetnsId,
         link: String,
         mac: MacAddress,
         node: Ipv4Addr,
     },
     /// Sysctls by name. They are one operation, because setting them in another namespace takes a thread.
     SetSysctls {
-        place: Place,
+        place: NetnsId,
         values: BTreeMap<String, String>,
     },
     SetFirewall {
-        place: Place,
+        place: NetnsId,
         ruleset: Arc<Ruleset>,
         /// What is there, if that is known: then only what differs is changed.
         before: Option<Arc<Ruleset>>,
     },
     /// Changes part of a table and leaves its other chains and elements alone.
     AmendFirewall {
-        place: Place,
+        place: NetnsId,
         before: Arc<Ruleset>,
         ruleset: Arc<Ruleset>,
         /// The digest of the whole current table; `None` queries the kernel.
         digest: Option<u64>,
     },
     SetSealing {
-        place: Place,
-        sealing: Sealing,
+        place: NetnsId,
+        sealing: IpsecState,
         /// What is there: only what differs is changed.
-        before: Sealing,
+        before: IpsecState,
     },
     SetBalance {
-        place: Place,
+        place: NetnsId,
         mark: u32,
         balance: Balance,
     },
     AddService {
-        place: Place,
+        place: NetnsId,
         mark: u32,
     },
     SetBackend {
-        place: Place,
+        place: NetnsId,
         mark: u32,
         backend: Ipv4Addr,
         weight: u32,
     },
     RaiseLink {
-        place: Place,
+        place: NetnsId,
         link: String,
         up: bool,
     },
     AddRoute {
-        place: Place,
+        place: NetnsId,
         route: Route,
     },
     /// Restores the kernel's prefix route for an address after it was removed externally.
     RestoreSubnet {
-        place: Place,
+        place: NetnsId,
         link: String,
         address: Ipv4Net,
     },
     AddWayBack {
-        place: Place,
-        way: WayBack,
+        place: NetnsId,
+        way: ReturnRoute,
     },
     /// Unblocks a bridge port that was externally set to withhold frames.
     OpenPort {
-        place: Place,
+        place: NetnsId,
         link: String,
     },
     /// Removes an externally added FDB entry that pins a MAC address to this link.
     Unpin {
-        place: Place,
+        place: NetnsId,
         link: String,
         is_bridge: bool,
         mac: MacAddress,
@@ -165,9 +165,9 @@ pub(crate) enum Op {
 
 impl Op {
     /// The namespace that is changed.
-    pub(crate) fn place(&self) -> Place {
+    pub(crate) fn namespace(&self) -> NetnsId {
         match self {
-            Self::AddNamespace { name } | Self::RemoveNamespace { name } => Place::Named(name.clone()),
+            Self::AddNamespace { name } | Self::RemoveNamespace { name } => NetnsId::Named(name.clone()),
             Self::RemoveService { place, .. }
             | Self::RemoveBackend { place, .. }
             | Self::RemoveNeighbour { place, .. }

@@ -105,8 +105,14 @@ impl Endpoint {
 
     /// Whether a default route is over this leg.
     #[must_use]
-    pub fn leads_out(&self) -> bool {
+    pub fn has_default_route(&self) -> bool {
         self.default_route || self.ipv6.as_ref().is_some_and(|ipv6| ipv6.default_route)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `has_default_route`")]
+    pub fn leads_out(&self) -> bool {
+        self.has_default_route()
     }
 
     /// Whether it is on a bridge of the host, which leads to it.
@@ -131,13 +137,19 @@ pub struct BoundPort {
 impl BoundPort {
     /// Whether the request explicitly named 0.0.0.0 for this port. If so, IPv6 clients are not proxied to it.
     #[must_use]
-    pub fn is_for_ipv4_alone(&self, asked: &[PortMapping]) -> bool {
+    pub fn is_ipv4_only(&self, asked: &[PortMapping]) -> bool {
         self.host_ip.is_ipv4()
             && asked.iter().any(|port| {
                 (port.host_ip, port.container_port, port.protocol)
                     == (Some(self.host_ip), self.container_port, self.protocol)
                     && port.host_port.is_none_or(|number| number == self.host_port)
             })
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `is_ipv4_only`")]
+    pub fn is_for_ipv4_alone(&self, asked: &[PortMapping]) -> bool {
+        self.is_ipv4_only(asked)
     }
 }
 

@@ -74,7 +74,7 @@ pub(crate) enum Data {
     Address,
     Ipv6Address,
     AddressAndPort,
-    /// Too long for older kernels: see [`Ruleset::with_ports_apart`].
+    /// Too long for older kernels: see [`Ruleset::with_split_port_maps`].
     Ipv6AddressAndPort,
     Mark,
     Verdict,
@@ -110,12 +110,12 @@ pub(crate) enum Verdict {
 
 /// A conntrack idle timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct TimeOut {
+pub(crate) struct IdleTimeout {
     pub(crate) protocol: PortProtocol,
     pub(crate) seconds: u32,
 }
 
-impl TimeOut {
+impl IdleTimeout {
     /// What the table's object for it is called.
     pub(crate) fn name(self) -> String {
         format!("idle-{}-{}", self.protocol, self.seconds)
@@ -134,7 +134,7 @@ pub(crate) enum Expression {
     /// Sets the conntrack zone, which separates connections with equal tuples. Must precede tracking.
     SetZone { word: u32 },
     /// Sets how long the connection may be idle, if it is of that protocol; where it begins.
-    SetTimeOut(TimeOut),
+    SetTimeOut(IdleTimeout),
     /// Loads a conntrack key.
     Conntrack { key: u32, word: u32 },
     /// Loads the type of the packet's destination address (local, unicast, …).
@@ -204,7 +204,7 @@ pub(crate) const ICMPV6: u8 = 58;
 
 impl Expression {
     /// The set or map in which something is looked up.
-    pub(crate) fn looked_up(&self) -> Option<&str> {
+    pub(crate) fn lookup_set_name(&self) -> Option<&str> {
         match self {
             Self::InSet { set: name }
             | Self::NotInSet { set: name }
@@ -215,7 +215,7 @@ impl Expression {
         }
     }
 
-    fn time_out(&self) -> Option<TimeOut> {
+    fn idle_timeout(&self) -> Option<IdleTimeout> {
         if let Self::SetTimeOut(time_out) = self { Some(*time_out) } else { None }
     }
 }
@@ -260,9 +260,10 @@ impl Ruleset {
     /// A digest of everything except the elements of named maps. It is stored in the kernel as the name of an empty
     /// chain. It is a sum over chains and maps, so a partial update need not know the rest.
     pub(crate) fn digest(&self) -> u64 {
-        let of_map = |map: &Map| summand(&(&map.name, &map.key, map.data, map.is_anonymous().then_some(&map.elements)));
-        let parts = self.chains.iter().map(summand).chain(self.maps.iter().map(of_map));
-        parts.fold(summand(&self.layer), u64::wrapping_add)
+        let of_map =
+            |map: &Map| digest_term(&(&map.name, &map.key, map.data, map.is_anonymous().then_some(&map.elements)));
+        let parts = self.chains.iter().map(digest_term).chain(self.maps.iter().map(of_map));
+        parts.fold(digest_term(&self.layer), u64::wrapping_add)
     }
 
     /// The table's new digest when this replaces `before` in a table with the digest `whole`.
@@ -271,11 +272,11 @@ impl Ruleset {
     }
 
     /// Whether the two differ only in elements and in the chains that those jump to.
-    pub(crate) fn has_frame_of(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_structure(&self, other: &Self) -> bool {
         fn frame(of: &Ruleset) -> impl PartialEq {
             let hooked: Vec<&Chain> = of.chains.iter().filter(|chain| chain.base.is_some()).collect();
             let named = of.maps.iter().filter(|map| !map.is_anonymous());
-            (hooked, named.map(|map| (&map.name, &map.key, map.data)).collect::<Vec<_>>(), of.time_outs())
+            (hooked, named.map(|map| (&map.name, &map.key, map.data)).collect::<Vec<_>>(), of.idle_timeouts())
         }
         frame(self) == frame(other)
     }
@@ -288,27 +289,27 @@ impl Ruleset {
     }
 
     /// The time-outs that its rules set.
-    pub(crate) fn time_outs(&self) -> BTreeSet<TimeOut> {
+    pub(crate) fn idle_timeouts(&self) -> BTreeSet<IdleTimeout> {
         let rules = self.chains.iter().flat_map(|chain| &chain.rules);
-        rules.flatten().filter_map(Expression::time_out).collect()
+        rules.flatten().filter_map(Expression::idle_timeout).collect()
     }
 
     /// The same for a kernel that knows none.
-    pub(crate) fn without_time_outs(&self) -> Self {
+    pub(crate) fn without_idle_timeouts(&self) -> Self {
         let mut other = self.clone();
         for chain in &mut other.chains {
-            chain.rules.retain(|rule| !rule.iter().any(|expression| expression.time_out().is_some()));
+            chain.rules.retain(|rule| !rule.iter().any(|expression| expression.idle_timeout().is_some()));
         }
         other
     }
 
     /// The same with two maps for each one of IPv6 addresses and ports. The kernels of RHEL 8 take no value of more than 16 octets
     /// (`nft_add_set_elem` in net/netfilter/nf_tables_api.c).
-    pub(crate) fn with_ports_apart(mut self) -> Self {
+    pub(crate) fn with_split_port_maps(mut self) -> Self {
         let long = self.maps.iter_mut().filter(|map| map.data == Data::Ipv6AddressAndPort);
         let ports: BTreeMap<String, Map> = long.map(|map| (map.name.clone(), map.take_ports())).collect();
         let look_up_both = |expression: Expression| {
-            let ports = expression.looked_up().and_then(|name| ports.get(name));
+            let ports = expression.lookup_set_name().and_then(|name| ports.get(name));
             ports.map(|ports| Expression::PortInMap { map: ports.name.clone() }).into_iter().chain([expression])
         };
         for rule in self.chains.iter_mut().flat_map(|chain| &mut chain.rules) {
@@ -326,12 +327,12 @@ impl Ruleset {
 
 /// A digest of one element of a map.
 pub(crate) fn element_digest(map: &str, key: &[u8], value: &[u8]) -> u64 {
-    summand(&(map, key, value))
+    digest_term(&(map, key, value))
 }
 
 /// A term of a summed digest, mixed so that changes do not cancel out.
-fn summand(of: &impl Hash) -> u64 {
-    names::Digest::mixed(of)
+fn digest_term(of: &impl Hash) -> u64 {
+    names::Digest::mixed_hash(of)
 }
 
 impl Value {
@@ -361,7 +362,7 @@ impl Verdict {
 }
 
 /// The octets of one part of a key, padded as the kernel's registers are.
-pub(crate) fn word_of(value: &[u8]) -> Vec<u8> {
+pub(crate) fn pad_to_word(value: &[u8]) -> Vec<u8> {
     let mut octets = value.to_vec();
     octets.resize(value.len().next_multiple_of(4), 0);
     octets
@@ -369,7 +370,7 @@ pub(crate) fn word_of(value: &[u8]) -> Vec<u8> {
 
 /// The key `protocol . port`.
 pub(crate) fn port_key(protocol: PortProtocol, port: u16) -> Vec<u8> {
-    [word_of(&[protocol.number()]), word_of(&port.to_be_bytes())].concat()
+    [pad_to_word(&[protocol.number()]), pad_to_word(&port.to_be_bytes())].concat()
 }
 
 /// How many words an address has.
@@ -390,7 +391,7 @@ pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
 
 /// The value `address . port`.
 pub(crate) fn address_and_port(address: impl Into<IpAddr>, port: u16) -> Value {
-    Value::Octets([octets(address.into()), word_of(&port.to_be_bytes())].concat())
+    Value::Octets([octets(address.into()), pad_to_word(&port.to_be_bytes())].concat())
 }
 
 fn link_name(name: &str) -> Vec<u8> {
@@ -405,7 +406,7 @@ pub(crate) fn link_key(name: &str) -> Vec<u8> {
 }
 
 /// `fib daddr type local`, or `fib daddr type != local`.
-pub(crate) fn to_this_machine(equal: bool) -> Rule {
+pub(crate) fn destination_is_local(equal: bool) -> Rule {
     vec![
         Expression::DestinationType { word: 0 },
         Expression::Compare { equal, value: ADDRESS_LOCAL.to_ne_bytes().to_vec() },
@@ -418,8 +419,8 @@ pub(crate) fn incoming_link(name: &str, equal: bool) -> Rule {
 }
 
 /// `iifname BEGIN*`, or `iifname != BEGIN*`.
-pub(crate) fn incoming_link_begins(begin: &str, equal: bool) -> Rule {
-    vec![load_port(), Expression::Compare { equal, value: begin.as_bytes().to_vec() }]
+pub(crate) fn incoming_link_prefix(begin: &str, equal: bool) -> Rule {
+    vec![load_incoming_link(), Expression::Compare { equal, value: begin.as_bytes().to_vec() }]
 }
 
 /// Loads the connection's mark.
@@ -428,7 +429,7 @@ pub(crate) fn load_connection_mark() -> Expression {
 }
 
 /// Loads the name of the link that something came in by.
-pub(crate) fn load_port() -> Expression {
+pub(crate) fn load_incoming_link() -> Expression {
     Expression::Meta { key: META_IIFNAME, word: 0 }
 }
 
@@ -474,25 +475,25 @@ pub(crate) fn link_local_in(address: Expression, net: Ipv4Net) -> Rule {
 }
 
 /// Loads the IPv4 address that the sender's MAC address holds ([`names::mac_of`]).
-pub(crate) fn load_sender(word: u32) -> Expression {
+pub(crate) fn load_ipv4_from_source_mac(word: u32) -> Expression {
     Expression::Payload { base: LINK_HEADER, offset: SENDER_OFFSET, length: 4, word }
 }
 
 /// Loads the last two octets of it.
-pub(crate) fn load_end_of_sender(word: u32) -> Expression {
+pub(crate) fn load_source_mac_suffix(word: u32) -> Expression {
     Expression::Payload { base: LINK_HEADER, offset: SENDER_OFFSET + 2, length: 2, word }
 }
 
 /// `ip saddr NET`, or `ip6 saddr NET`.
 pub(crate) fn source(net: impl Into<IpNet>) -> Rule {
     let net = net.into();
-    address_in(load_source(Family::of(net.network())), net)
+    address_in(load_source(Family::from_address(net.network())), net)
 }
 
 /// `ip daddr NET`, or `ip6 daddr NET`.
 pub(crate) fn destination(net: impl Into<IpNet>) -> Rule {
     let net = net.into();
-    address_in(load_destination(Family::of(net.network())), net)
+    address_in(load_destination(Family::from_address(net.network())), net)
 }
 
 /// Loads the source address into word 0 on.
@@ -526,7 +527,7 @@ pub(crate) fn protocol(protocol: PortProtocol) -> Rule {
 }
 
 /// `meta l4proto icmp`, or `meta l4proto ipv6-icmp`.
-pub(crate) fn control_messages(family: Family) -> Rule {
+pub(crate) fn icmp(family: Family) -> Rule {
     let number = if family == Family::Ipv4 { ICMP } else { ICMPV6 };
     vec![load_protocol(0), Expression::Compare { equal: true, value: vec![number] }]
 }
@@ -560,28 +561,28 @@ pub(crate) fn replace_port(offset: u32, from: u16, to: u16) -> Rule {
 }
 
 /// `udp dport PORT @th,96,32 VNI`: a frame of an overlay on its way between nodes (RFC 7348, section 5).
-pub(crate) fn tunnelled(port: u16, vni: u32) -> Rule {
-    let identified = vec![load_identifier(), Expression::Compare { equal: true, value: identifier(vni).to_vec() }];
+pub(crate) fn vxlan_packet(port: u16, vni: u32) -> Rule {
+    let identified = vec![load_vni(), Expression::Compare { equal: true, value: vni_bytes(vni).to_vec() }];
     rule([protocol(PortProtocol::Udp), destination_port(port), identified])
 }
 
 /// Loads the VNI of a VXLAN packet.
-pub(crate) fn load_identifier() -> Expression {
+pub(crate) fn load_vni() -> Expression {
     Expression::Payload { base: TRANSPORT_HEADER, offset: 12, length: 4, word: 0 }
 }
 
 /// A VNI as it appears in the VXLAN header.
-pub(crate) fn identifier(vni: u32) -> [u8; 4] {
+pub(crate) fn vni_bytes(vni: u32) -> [u8; 4] {
     (vni << 8).to_be_bytes()
 }
 
 /// `meta secpath missing`: the packet arrived without IPsec.
-pub(crate) fn came_unsealed() -> Rule {
+pub(crate) fn arrived_unencrypted() -> Rule {
     vec![Expression::Meta { key: META_SECPATH, word: 0 }, Expression::Compare { equal: true, value: vec![0] }]
 }
 
 /// `rt ipsec missing`: the packet will leave without IPsec.
-pub(crate) fn leaves_unsealed() -> Rule {
+pub(crate) fn leaves_unencrypted() -> Rule {
     vec![Expression::Route { key: RT_XFRM, word: 0 }, Expression::Compare { equal: true, value: vec![0] }]
 }
 
@@ -612,7 +613,7 @@ pub(crate) fn stray_segment() -> Rule {
 }
 
 /// `ct status dnat`.
-pub(crate) fn translated() -> Rule {
+pub(crate) fn is_dnat() -> Rule {
     conntrack_has(CT_STATUS, STATUS_DNAT)
 }
 
@@ -623,7 +624,7 @@ pub(crate) fn marked() -> Rule {
 
 /// Source NAT to an address.
 pub(crate) fn snat(address: IpAddr) -> Rule {
-    let family = Family::of(address);
+    let family = Family::from_address(address);
     vec![Expression::Immediate { word: 0, value: octets(address) }, Expression::Snat { family }]
 }
 
@@ -637,7 +638,7 @@ pub(crate) fn port_word(family: Family) -> u32 {
 
 /// Destination NAT to an address and a port.
 pub(crate) fn dnat(address: IpAddr, port: u16) -> Rule {
-    let family = Family::of(address);
+    let family = Family::from_address(address);
     vec![
         Expression::Immediate { word: 0, value: octets(address) },
         Expression::Immediate { word: port_word(family), value: port.to_be_bytes().to_vec() },

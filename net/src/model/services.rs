@@ -27,13 +27,13 @@ impl Services {
     /// Adds one, and returns what it was on that network before.
     pub fn insert(&mut self, service: impl Into<Arc<ServiceIntent>>) -> Option<Arc<ServiceIntent>> {
         let service: Arc<ServiceIntent> = service.into();
-        self.tally(&service, 1);
-        self.all.insert(service).inspect(|old| self.tally(old, -1))
+        self.update_counts(&service, 1);
+        self.all.insert(service).inspect(|old| self.update_counts(old, -1))
     }
 
     /// Takes one off a network.
     pub fn remove(&mut self, key: &ServiceKey) -> Option<Arc<ServiceIntent>> {
-        self.all.remove(key).inspect(|old| self.tally(old, -1))
+        self.all.remove(key).inspect(|old| self.update_counts(old, -1))
     }
 
     /// Takes out all that do not stay.
@@ -65,23 +65,23 @@ impl Services {
         let (before, mut after) = (self.all.clone(), self.all.clone());
         edit(&mut after);
         for (old, new) in after.since(&before) {
-            old.into_iter().for_each(|old| self.tally(old, -1));
-            new.into_iter().for_each(|new| self.tally(new, 1));
+            old.into_iter().for_each(|old| self.update_counts(old, -1));
+            new.into_iter().for_each(|new| self.update_counts(new, 1));
         }
         self.all = after;
     }
 
-    fn tally(&mut self, service: &ServiceIntent, by: isize) {
+    fn update_counts(&mut self, service: &ServiceIntent, by: isize) {
         for port in &service.ports {
-            count(&mut self.ports, port.number(), by);
+            adjust_count(&mut self.ports, port.number(), by);
         }
         for name in std::iter::once(&service.name).chain(&service.aliases) {
-            count(&mut self.names, (service.network.clone(), name.to_ascii_lowercase()), by);
+            adjust_count(&mut self.names, (service.network.clone(), name.to_ascii_lowercase()), by);
         }
     }
 }
 
-fn count<K: Ord + Clone>(counts: &mut OrdMap<K, usize>, key: K, by: isize) {
+fn adjust_count<K: Ord + Clone>(counts: &mut OrdMap<K, usize>, key: K, by: isize) {
     match counts.get(&key).copied().unwrap_or(0).saturating_add_signed(by) {
         0 => counts.remove(&key),
         times => counts.insert(key, times),
@@ -99,7 +99,7 @@ impl Deref for Services {
 impl From<KeyedSet<ServiceIntent>> for Services {
     fn from(all: KeyedSet<ServiceIntent>) -> Self {
         let mut counted = Self::default();
-        all.iter().for_each(|service| counted.tally(service, 1));
+        all.iter().for_each(|service| counted.update_counts(service, 1));
         Self { all, ..counted }
     }
 }

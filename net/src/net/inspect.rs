@@ -9,26 +9,26 @@ use ipnet::Ipv4Net;
 use crate::error::{Error, Result};
 use crate::host::{firewalld, iptables_legacy};
 use crate::kernel::netlink::{NetlinkSocket, Protocol};
-use crate::kernel::netns::outside_of_event_loops;
+use crate::kernel::netns::outside_async_runtime;
 use crate::kernel::nft::foreign;
 use crate::kernel::nft::foreign_chains;
-use crate::kernel::nft::foreign_chains::Barrier;
+use crate::kernel::nft::foreign_chains::BlockingChain;
 use crate::kernel::sysctl;
-use crate::model::Place;
+use crate::model::NetnsId;
 use crate::model::ids::NetworkId;
 use crate::model::intent::OverlayIntent;
 use crate::model::names;
 use crate::model::network::NetworkDefinition;
 use crate::model::results::{EndpointView, Finding, NetworkView, Surroundings};
 use crate::net::Net;
-use crate::node::underlay;
+use crate::node::underlay_link_mtu;
 use crate::plan;
 use crate::reconcile::linux::Linux;
 use crate::reconcile::observe;
 use crate::state::{NodeRecord, State};
 
 /// The longest prefix of a route that is reported to the managers.
-const ROUTE_MAX: u8 = 29;
+const REPORTED_PREFIX_LEN_MAX: u8 = 29;
 /// The maximum number of routes reported, as every manager stores them.
 const ROUTES_MAX: usize = 100;
 
@@ -55,22 +55,34 @@ impl Net {
     ///
     /// # Errors
     /// When the node's record cannot be read.
-    pub fn is_lent(&self, network: &NetworkId, address: Ipv4Addr, name: &str) -> Result<bool> {
+    pub fn is_address_leased(&self, network: &NetworkId, address: Ipv4Addr, name: &str) -> Result<bool> {
         let Some(node) = self.node()? else { return Ok(false) };
         let found = node.intent.endpoint(network, address);
         let found = found.filter(|it| it.names.is_empty() || it.names.iter().any(|own| own == name));
         Ok(found.is_some_and(|it| it.service.is_none() && it.node_address == node.intent.data_path_address))
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `is_address_leased`")]
+    pub fn is_lent(&self, network: &NetworkId, address: Ipv4Addr, name: &str) -> Result<bool> {
+        self.is_address_leased(network, address, name)
+    }
+
     /// Whether this kernel can carry the encrypted overlay `name`.
     ///
     /// # Errors
     /// Why it cannot.
-    pub fn try_sealing(&self, name: &str) -> Result<()> {
+    pub fn check_encryption_support(&self, name: &str) -> Result<()> {
         // Otherwise an agent would treat the probe's objects as leftovers.
-        let _lock = self.paths.hold()?;
-        let tried = Linux::new(&self.paths).try_sealing();
+        let _lock = self.paths.acquire_lock()?;
+        let tried = Linux::new(&self.paths).probe_ipsec();
         tried.map_err(|source| Error::EncryptionUnsupported { name: name.to_owned(), source })
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `check_encryption_support`")]
+    pub fn try_sealing(&self, name: &str) -> Result<()> {
+        self.check_encryption_support(name)
     }
 
     /// Reports host settings that block container traffic.
@@ -81,19 +93,21 @@ impl Net {
         match &self.uplink {
             // Before the first container there is nothing in its way.
             Some(uplink) if !uplink.exists() => Ok(Vec::new()),
-            _ => self.at_home(|| self.diagnose_now()),
+            _ => self.in_host_netns(|| self.diagnose_current_netns()),
         }
     }
 
-    fn diagnose_now(&self) -> Result<Vec<Finding>> {
-        let failed = |source| Error::Observe { what: "firewall", place: Place::Host.to_string(), source };
+    fn diagnose_current_netns(&self) -> Result<Vec<Finding>> {
+        let failed = |source| Error::Observe { what: "firewall", place: NetnsId::Host.to_string(), source };
         let mut findings = Vec::new();
         let socket = NetlinkSocket::open(Protocol::Netfilter).map_err(failed)?;
         match foreign::tables(&socket) {
             Ok(tables) => {
-                findings.extend(foreign_chains::barriers(&socket).map_err(failed)?.iter().filter_map(barrier_finding));
+                findings.extend(
+                    foreign_chains::blocking_chains(&socket).map_err(failed)?.iter().filter_map(barrier_finding),
+                );
                 if tables.iter().any(|table| table == firewalld::TABLE) {
-                    findings.extend(self.behind_firewalld(&socket)?);
+                    findings.extend(self.firewalld_findings(&socket)?);
                 }
             }
             Err(failure) => findings.push(Finding::new(
@@ -101,21 +115,21 @@ impl Net {
                 "modprobe nf_tables",
             )),
         }
-        if self.paths.unguarded().exists() {
+        if self.paths.no_bridge_rules_marker().exists() {
             findings.push(Finding::new(
                 "this kernel has no rules for bridges (CONFIG_NF_TABLES_BRIDGE): containers with NET_RAW or \
                  NET_ADMIN can spoof the addresses of others",
                 "--cap-drop NET_RAW, or another kernel and then `--repair`",
             ));
         }
-        if self.paths.untimed().exists() {
+        if self.paths.no_service_timeouts_marker().exists() {
             findings.push(Finding::new(
                 "this kernel has no time-outs of single services (CONFIG_NF_CONNTRACK_TIMEOUT): their connections keep their \
                  tasks for as long as those of others",
                 "nothing, or another kernel and then `--repair`",
             ));
         }
-        if iptables_legacy::keeps_back() {
+        if iptables_legacy::blocks_forwarding() {
             findings.push(Finding::new(iptables_legacy::PROBLEM, iptables_legacy::REMEDY));
         }
         if sysctl::read("net/ipv4/ip_forward").is_ok_and(|value| value.trim() == "0") {
@@ -126,7 +140,7 @@ impl Net {
                     "sysctl -w net.ipv4.ip_forward=1",
                 ));
             }
-        } else if let Some(link) = observe::way_out_link()
+        } else if let Some(link) = observe::default_route_link()
             && sysctl::read(&format!("net/ipv4/conf/{link}/forwarding")).is_ok_and(|value| value.trim() == "0")
         {
             findings.push(Finding::new(
@@ -138,11 +152,11 @@ impl Net {
     }
 
     /// Reports what firewalld may block.
-    fn behind_firewalld(&self, socket: &NetlinkSocket) -> Result<Vec<Finding>> {
+    fn firewalld_findings(&self, socket: &NetlinkSocket) -> Result<Vec<Finding>> {
         let state = self.state()?;
         let bridges = plan::bridges_in_use(&state);
-        let unknown = foreign::unnamed(socket, firewalld::TABLE, &bridges);
-        let failed = |source| Error::Observe { what: "firewall", place: Place::Host.to_string(), source };
+        let unknown = foreign::unmentioned_links(socket, firewalld::TABLE, &bridges);
+        let failed = |source| Error::Observe { what: "firewall", place: NetnsId::Host.to_string(), source };
         let mut findings: Vec<Finding> = unknown
             .map_err(failed)?
             .into_iter()
@@ -170,16 +184,22 @@ impl Net {
     ///
     /// # Errors
     /// When the kernel's links and routes cannot be read.
-    pub fn surroundings(&self, data_path: Ipv4Addr) -> Result<Surroundings> {
-        outside_of_event_loops(|| self.surroundings_now(data_path))
+    pub fn underlay_info(&self, data_path: Ipv4Addr) -> Result<Surroundings> {
+        outside_async_runtime(|| self.read_underlay_info(data_path))
     }
 
-    fn surroundings_now(&self, data_path: Ipv4Addr) -> Result<Surroundings> {
-        let (mtu, is_here) = underlay(&mut Linux::new(&self.paths), data_path)?;
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `underlay_info`")]
+    pub fn surroundings(&self, data_path: Ipv4Addr) -> Result<Surroundings> {
+        self.underlay_info(data_path)
+    }
+
+    fn read_underlay_info(&self, data_path: Ipv4Addr) -> Result<Surroundings> {
+        let (mtu, is_here) = underlay_link_mtu(&mut Linux::new(&self.paths), data_path)?;
         let own: Vec<Ipv4Net> = self.networks.list()?.iter().filter_map(|network| network.subnet).collect();
         let mut routes = crate::kernel::host_links::host_destinations()?;
         // Routes to single hosts come and go with whatever else runs here.
-        routes.retain(|route| (1..=ROUTE_MAX).contains(&route.prefix_len()) && !own.contains(route));
+        routes.retain(|route| (1..=REPORTED_PREFIX_LEN_MAX).contains(&route.prefix_len()) && !own.contains(route));
         routes.sort();
         routes.dedup();
         routes.truncate(ROUTES_MAX);
@@ -191,17 +211,17 @@ impl Net {
     /// # Errors
     /// When the record cannot be read.
     pub fn overlays(&self) -> Result<Vec<OverlayIntent>> {
-        let mut networks = self.node_frame()?.map(|node| node.intent.networks.clone()).unwrap_or_default();
+        let mut networks = self.node_without_members()?.map(|node| node.intent.networks.clone()).unwrap_or_default();
         networks.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(networks)
     }
 }
 
-fn barrier_finding(barrier: &Barrier) -> Option<Finding> {
+fn barrier_finding(barrier: &BlockingChain) -> Option<Finding> {
     if barrier.table == firewalld::TABLE {
         return None;
     }
-    let Barrier { family, table, chain, by_policy } = barrier;
+    let BlockingChain { family, table, chain, by_policy } = barrier;
     if foreign::is_forward_chain(barrier) {
         let how = if *by_policy { "has the policy DROP" } else { "ends with a rule that lets nothing through" };
         return Some(Finding::new(
@@ -223,7 +243,7 @@ fn find_overlay<'a>(node: &'a NodeRecord, name: &str) -> Option<&'a OverlayInten
     exact.or_else(|| networks.iter().find(|network| !name.is_empty() && network.id.as_str().starts_with(name)))
 }
 
-fn containers(state: &State, id: &NetworkId) -> Vec<EndpointView> {
+fn container_endpoints(state: &State, id: &NetworkId) -> Vec<EndpointView> {
     let mut views = Vec::new();
     for record in state.records() {
         for leg in record.sandbox.endpoints.iter().filter(|leg| leg.network == *id) {
@@ -240,7 +260,7 @@ fn containers(state: &State, id: &NetworkId) -> Vec<EndpointView> {
 }
 
 fn local_view(state: &State, definition: NetworkDefinition) -> NetworkView {
-    let mut endpoints = containers(state, &definition.id);
+    let mut endpoints = container_endpoints(state, &definition.id);
     let mesh = state.node.as_ref().and_then(|node| node.ingress_gateway_address);
     if let (names::GATEWAY_BRIDGE, Some(address), Some(subnet)) = (definition.name.as_str(), mesh, definition.subnet) {
         endpoints.extend(balancer_view("ingress-sbox", "gateway_ingress-sbox", address, subnet));
@@ -250,7 +270,7 @@ fn local_view(state: &State, definition: NetworkDefinition) -> NetworkView {
 }
 
 fn overlay_view(state: &State, node: &NodeRecord, network: &OverlayIntent) -> NetworkView {
-    let mut endpoints = containers(state, &network.id);
+    let mut endpoints = container_endpoints(state, &network.id);
     let sandbox = if network.ingress { "ingress-sbox".to_owned() } else { format!("lb-{}", network.name) };
     let name = format!("{}-endpoint", network.name);
     let own = node.overlay(&network.id).and_then(|network| network.lb_address);

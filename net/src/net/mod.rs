@@ -3,7 +3,7 @@
 //! Called by `runtime` (connect, disconnect, redirect_dns, gc), by the swarm agent (apply_node, teardown_node) and by
 //! `cli` (inspect, diagnose). All calls block; an async caller uses `spawn_blocking`. Invariant: intents are on disk
 //! before the kernel changes (except for `redirect_dns`), and every change is made under one lock, so each call finds
-//! the kernel matching the intents or reconciles it; a call that only adds or removes its [`Share`] leaves the rest to
+//! the kernel matching the intents or reconciles it; a call that only adds or removes its [`ContainerRules`] leaves the rest to
 //! the agent's periodic check. Only work that affects no other caller happens outside the lock: creating an empty
 //! namespace beforehand, and afterwards the possibly slow firewalld call and the kernel's destruction of namespaces
 //! with their links.
@@ -21,8 +21,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
-use redirects::{forget_left, forget_translated, over_udp};
-pub(crate) use redirects::{forget_overlooked, forget_untranslated};
+use redirects::{flush_after_network_change, flush_container_conntrack, udp_host_ports};
+pub(crate) use redirects::{flush_after_rules_lost, flush_untranslated_udp};
 use skep_common::files::{Cache, FileError, load, remove_replaced};
 
 use crate::dns::records;
@@ -33,7 +33,7 @@ use crate::host::rootless;
 use crate::host::rootless::Uplink;
 use crate::kernel::netlink::Protocol;
 use crate::kernel::netns;
-use crate::kernel::netns::outside_of_event_loops;
+use crate::kernel::netns::outside_async_runtime;
 use crate::kernel::nft::foreign;
 use crate::model::ids::{NetworkId, SandboxId};
 use crate::model::intent::{NetworkRef, SandboxIntent};
@@ -42,11 +42,11 @@ use crate::model::names;
 use crate::model::network::NetworkDefinition;
 use crate::model::op::Op;
 use crate::model::results::{Backend, Sandbox};
-use crate::model::{Family, LinkKind, Place, Plan, Reach, Scope, Space};
-use crate::node::{Applied, Cutter};
-use crate::plan::Share;
+use crate::model::{Family, LinkKind, NetnsId, NetnsScope, NetnsState, Plan, Scope};
+use crate::node::{Applied, ConntrackFlusher};
+use crate::plan::ContainerRules;
 use crate::plan::resolve;
-use crate::reconcile::change_tracker::Vigil;
+use crate::reconcile::change_tracker::ChangeTracker;
 use crate::reconcile::diff;
 use crate::reconcile::linux::Linux;
 use crate::reconcile::{apply, neighbours, observe};
@@ -61,8 +61,8 @@ use crate::{plan, ports};
 const ORPHAN_RETRIES: &str = "net/ipv4/tcp_orphan_retries";
 
 /// How the rules that containers share are updated while one connects or disconnects.
-enum Shared {
-    /// Its [`Share`] is added, or taken out.
+enum SharedRules {
+    /// Its [`ContainerRules`] is added, or taken out.
     Amended,
     /// They must be planned in full and compared with the kernel's. Holds the expected previous state.
     Known(Plan),
@@ -78,8 +78,8 @@ pub struct Net {
     pub(crate) uplink: Option<Uplink>,
     /// What the swarm's agent has applied last. Other processes change containers only.
     pub(crate) applied: Arc<Mutex<Option<Applied>>>,
-    pub(crate) cutter: Arc<Cutter>,
-    pub(crate) vigil: Arc<Mutex<Vigil>>,
+    pub(crate) cutter: Arc<ConntrackFlusher>,
+    pub(crate) vigil: Arc<Mutex<ChangeTracker>>,
     records: Arc<Cache<SandboxRecord>>,
     /// All of them, for as long as none is replaced.
     all_records: Arc<Cache<Vec<Arc<SandboxRecord>>>>,
@@ -146,20 +146,20 @@ impl Net {
 
     /// The same without the node's record, for callers that already have it.
     pub(crate) fn state_without_node(&self) -> Result<State> {
-        self.state_of(&self.connected()?)
+        self.state_with_records(&self.sandbox_records()?)
     }
 
     /// The same as if there were no other containers than these.
-    fn state_of(&self, records: &[Arc<SandboxRecord>]) -> Result<State> {
+    fn state_with_records(&self, records: &[Arc<SandboxRecord>]) -> Result<State> {
         let state = State::new(&self.paths, self.networks.list()?, records);
         Ok(State { ports_elsewhere: self.uplink.is_some(), ..state })
     }
 
     /// Runs `work` in the host's network namespace, or in the rootless one that stands in for it.
-    pub(crate) fn at_home<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    pub(crate) fn in_host_netns<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         match &self.uplink {
-            Some(uplink) => outside_of_event_loops(|| uplink.inside(work))?,
-            None => outside_of_event_loops(work),
+            Some(uplink) => outside_async_runtime(|| uplink.inside(work))?,
+            None => outside_async_runtime(work),
         }
     }
 
@@ -170,7 +170,7 @@ impl Net {
 
     /// The pid of the rootless networking helper, if one is running.
     pub fn uplink_program(&self) -> Option<i32> {
-        self.uplink.as_ref().and_then(Uplink::program)
+        self.uplink.as_ref().and_then(Uplink::helper_pid)
     }
 
     /// Tears down the rootless network namespace, once no container uses it.
@@ -178,7 +178,7 @@ impl Net {
     /// # Errors
     /// Something of it could not be removed.
     pub fn lower_uplink(&self) -> Result<()> {
-        self.uplink.as_ref().map_or(Ok(()), Uplink::lower)
+        self.uplink.as_ref().map_or(Ok(()), Uplink::tear_down)
     }
 
     /// The networks defined on this machine.
@@ -191,13 +191,13 @@ impl Net {
     /// # Errors
     /// Any; what was done is undone first.
     pub fn connect(&self, intent: &SandboxIntent) -> Result<Sandbox> {
-        let Some(uplink) = &self.uplink else { return outside_of_event_loops(|| self.connect_now(intent)) };
+        let Some(uplink) = &self.uplink else { return outside_async_runtime(|| self.connect_in_current_netns(intent)) };
         let mut intent = intent.clone();
         if !intent.endpoints.is_empty() {
-            ports::choose_on_machine(&self.state_without_node()?, &mut intent)?;
-            uplink.raise()?;
+            ports::choose_rootless_ports(&self.state_without_node()?, &mut intent)?;
+            uplink.ensure_up()?;
         }
-        self.at_home(|| self.connect_now(&intent))
+        self.in_host_netns(|| self.connect_in_current_netns(&intent))
     }
 
     /// Before a container is connected, gives it the network namespace that `make` creates, unless it has one. Used,
@@ -210,11 +210,11 @@ impl Net {
         if netns::exists(&path) {
             return Ok(());
         }
-        let placed = make().and_then(|namespace| netns::place(&path, &namespace));
+        let placed = make().and_then(|namespace| netns::bind_mount(&path, &namespace));
         placed.map_err(|source| Error::Namespace { operation: "create", path, source })
     }
 
-    fn connect_now(&self, intent: &SandboxIntent) -> Result<Sandbox> {
+    fn connect_in_current_netns(&self, intent: &SandboxIntent) -> Result<Sandbox> {
         intent.validate()?;
         if intent.endpoints.iter().any(|endpoint| matches!(endpoint.network, NetworkRef::Overlay(_))) {
             self.networks.gateway_bridge(false)?;
@@ -222,7 +222,7 @@ impl Net {
         let namespace = self.paths.namespace(&names::sandbox_namespace(&intent.id));
         // Under the lock, containers that start at once would wait for each other's: the kernel takes milliseconds.
         let is_new = netns::create(&namespace)?;
-        let connected = self.connect_in_turn(intent);
+        let connected = self.connect_locked(intent);
         // Where it was connected before, it is so again.
         if is_new
             && connected.is_err()
@@ -235,15 +235,15 @@ impl Net {
     }
 
     /// The part of connecting that runs under the lock.
-    fn connect_in_turn(&self, intent: &SandboxIntent) -> Result<Sandbox> {
-        let locks = self.paths.hold_after(Queue::Joining)?;
+    fn connect_locked(&self, intent: &SandboxIntent) -> Result<Sandbox> {
+        let locks = self.paths.acquire_lock_queued(Queue::Joining)?;
         self.check_namespace_is_free(intent)?;
         let previous: Option<SandboxRecord> = load(&self.paths.sandbox(&intent.id))?;
         let was_alone = previous.as_ref().is_none_or(|record| record.alone);
         let alone = was_alone && intent.endpoints.is_empty() && intent.ports.is_empty();
         let mut state = match alone {
             true => State { alone, ..State::default() },
-            false => State { way_out_mtu: observe::way_out_mtu(), ..self.state()? },
+            false => State { way_out_mtu: observe::default_route_mtu(), ..self.state()? },
         };
         state.sandboxes.remove(&intent.id);
         let mut intent = intent.clone();
@@ -257,23 +257,25 @@ impl Net {
         files::store_volatile(&self.paths.sandbox(&id), &record)?;
         let mut linux = Linux::new(&self.paths);
         // Without an agent that reconciles everything, the next caller has to find external damage.
-        let is_trusted = !alone && self.is_looked_after();
-        let share = is_trusted.then(|| Share::of(&state, &record, state.sandboxes.values().cloned())).flatten();
-        let shared = match share.filter(|share| amend(&mut linux, &share.add())) {
-            Some(_) => Shared::Amended,
-            None => self.known(&state, previous.as_ref(), &record),
+        let is_trusted = !alone && self.is_agent();
+        let share = is_trusted
+            .then(|| ContainerRules::for_container(&state, &record, state.sandboxes.values().cloned()))
+            .flatten();
+        let shared = match share.filter(|share| try_patch_shared_rules(&mut linux, &share.add())) {
+            Some(_) => SharedRules::Amended,
+            None => self.expected_shared_rules(&state, previous.as_ref(), &record),
         };
         state.sandboxes.insert(id.clone(), Arc::clone(&record));
-        match self.make(&state, &record, previous.as_ref(), &shared, &mut linux) {
+        match self.apply_sandbox(&state, &record, previous.as_ref(), &shared, &mut linux) {
             Ok(()) => {
-                self.write_local_names(&state, previous.iter().chain([&*record]))?;
+                self.write_local_dns_records(&state, previous.iter().chain([&*record]))?;
                 drop(locks);
-                firewalld::let_through(&plan::bridges_in_use(&state));
+                firewalld::trust_bridges(&plan::bridges_in_use(&state));
                 Ok(Sandbox::clone(&record.sandbox))
             }
             Err(failure) => {
                 state.sandboxes.remove(&id);
-                if let Err(left) = self.undo(state, &record, previous) {
+                if let Err(left) = self.roll_back_connect(state, &record, previous) {
                     tracing::warn!(sandbox = %id, %left, "undoing a failed connect");
                 }
                 Err(failure)
@@ -282,11 +284,16 @@ impl Net {
     }
 
     /// Takes back a change that failed half way: what was connected before stays so.
-    fn undo(&self, mut state: State, record: &SandboxRecord, previous: Option<SandboxRecord>) -> Result<()> {
-        let (unknown, mut linux) = (Shared::Known(Plan::default()), Linux::new(&self.paths));
+    fn roll_back_connect(
+        &self,
+        mut state: State,
+        record: &SandboxRecord,
+        previous: Option<SandboxRecord>,
+    ) -> Result<()> {
+        let (unknown, mut linux) = (SharedRules::Known(Plan::default()), Linux::new(&self.paths));
         let Some(previous) = previous else {
-            self.unmake(&state, record, &unknown, &mut linux)?;
-            return self.write_local_names(&state, std::iter::once(record));
+            self.tear_down_sandbox(&state, record, &unknown, &mut linux)?;
+            return self.write_local_dns_records(&state, std::iter::once(record));
         };
         // If this process is killed, the disconnect must look for what the change created outside the container's
         // namespace.
@@ -294,7 +301,7 @@ impl Net {
         let id = previous.intent.id.clone();
         files::store_volatile(&self.paths.sandbox(&id), &previous)?;
         state.sandboxes.insert(id, Arc::new(previous.clone()));
-        self.make(&state, &previous, Some(record), &unknown, &mut linux)
+        self.apply_sandbox(&state, &previous, Some(record), &unknown, &mut linux)
     }
 
     /// Takes a container's network away. Nothing there is fine.
@@ -307,28 +314,34 @@ impl Net {
             // It left its networks when it exited. Do not wait for the lock just to confirm that.
             return Ok(remove_replaced(&record)?);
         }
-        self.at_home(|| self.disconnect_now(id, &record))
+        self.in_host_netns(|| self.disconnect_in_current_netns(id, &record))
     }
 
     /// When a container last started to disconnect, if this one is still connected. While the time advances, an exited
     /// container may just be waiting in the queue.
-    pub fn last_to_leave_before(&self, id: &SandboxId) -> Option<SystemTime> {
-        self.paths.last_turn_in(Queue::Leaving).filter(|_| self.paths.sandbox(id).exists())
+    pub fn last_disconnect_started_at(&self, id: &SandboxId) -> Option<SystemTime> {
+        self.paths.queue_last_acquired_at(Queue::Leaving).filter(|_| self.paths.sandbox(id).exists())
     }
 
-    fn disconnect_now(&self, id: &SandboxId, record: &Path) -> Result<()> {
-        let _locks = self.paths.hold_after(Queue::Leaving)?;
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `last_disconnect_started_at`")]
+    pub fn last_to_leave_before(&self, id: &SandboxId) -> Option<SystemTime> {
+        self.last_disconnect_started_at(id)
+    }
+
+    fn disconnect_in_current_netns(&self, id: &SandboxId, record: &Path) -> Result<()> {
+        let _locks = self.paths.acquire_lock_queued(Queue::Leaving)?;
         let own = match load::<SandboxRecord>(record)? {
-            Some(own) if own.alone => return self.unmake_alone(id),
+            Some(own) if own.alone => return self.tear_down_isolated_sandbox(id),
             Some(own) => Arc::new(own),
             // A connect that was killed at its first steps may have left a namespace, and the beginning of a record.
-            None if self.namesake(id)?.is_none() => return self.unmake_alone(id),
+            None if self.find_namespace_collision(id)?.is_none() => return self.tear_down_isolated_sandbox(id),
             None => return Ok(remove_replaced(record)?),
         };
-        let frame = self.frame_around(&own);
+        let frame = self.node_summary_if_not_serving(&own);
         let is_brief = frame.is_some();
         let node = if is_brief { frame } else { self.node()? };
-        let (bare, mut linux) = (State { node, ..self.state_of(&[])? }, Linux::new(&self.paths));
+        let (bare, mut linux) = (State { node, ..self.state_with_records(&[])? }, Linux::new(&self.paths));
         let names = self.record_names()?;
         let others = names.iter().filter_map(|name| load(&self.paths.sandboxes().join(name)).ok()?);
         let all_others = || -> Result<State> {
@@ -338,17 +351,17 @@ impl Net {
             Ok(state)
         };
         // Outside of a swarm there is no agent that reconciles everything.
-        let share = bare.node.as_ref().and_then(|_| Share::of(&bare, &own, others));
-        if share.is_some_and(|share| amend(&mut linux, &share.remove())) {
-            self.unmake(&bare, &own, &Shared::Amended, &mut linux)?;
-            if !self.may_be_named(&bare, &own) {
+        let share = bare.node.as_ref().and_then(|_| ContainerRules::for_container(&bare, &own, others));
+        if share.is_some_and(|share| try_patch_shared_rules(&mut linux, &share.remove())) {
+            self.tear_down_sandbox(&bare, &own, &SharedRules::Amended, &mut linux)?;
+            if !self.may_have_dns_records(&bare, &own) {
                 return Ok(());
             }
-            return self.write_local_names(&all_others()?, std::iter::once(&*own));
+            return self.write_local_dns_records(&all_others()?, std::iter::once(&*own));
         }
         let state = all_others()?;
-        self.unmake(&state, &own, &self.known(&state, Some(&own), &own), &mut linux)?;
-        self.write_local_names(&state, std::iter::once(&*own))
+        self.tear_down_sandbox(&state, &own, &self.expected_shared_rules(&state, Some(&own), &own), &mut linux)?;
+        self.write_local_dns_records(&state, std::iter::once(&*own))
     }
 
     /// The connected sandbox of a container.
@@ -366,9 +379,9 @@ impl Net {
     /// When a record cannot be read.
     pub fn sandboxes(&self) -> Result<Vec<Arc<Sandbox>>> {
         let read = || -> Result<Vec<Arc<Sandbox>>> {
-            Ok(self.connected()?.iter().map(|record| Arc::clone(&record.sandbox)).collect())
+            Ok(self.sandbox_records()?.iter().map(|record| Arc::clone(&record.sandbox)).collect())
         };
-        let left = self.paths.known();
+        let left = self.paths.sandbox_cache();
         let is_first = self.listed.take_over(&left);
         let listed = self.listed.get(&self.paths.sandboxes(), |_| read())?;
         if is_first {
@@ -388,11 +401,11 @@ impl Net {
     }
 
     /// Of the records that this process has read before, only those are read again that were replaced.
-    fn connected(&self) -> Result<Arc<Vec<Arc<SandboxRecord>>>> {
-        self.all_records.get(&self.paths.sandboxes(), |_| self.read_connected())
+    fn sandbox_records(&self) -> Result<Arc<Vec<Arc<SandboxRecord>>>> {
+        self.all_records.get(&self.paths.sandboxes(), |_| self.read_sandbox_records())
     }
 
-    fn read_connected(&self) -> Result<Vec<Arc<SandboxRecord>>> {
+    fn read_sandbox_records(&self) -> Result<Vec<Arc<SandboxRecord>>> {
         let read = |path: &Path| load(path).map_err(|error| Some(Error::from(error)))?.ok_or(None);
         let mut records = Vec::new();
         for record in self.records.get_each(&self.paths.sandboxes(), &self.record_names()?, read) {
@@ -409,7 +422,7 @@ impl Net {
     /// The names of the records' files, in order.
     pub(crate) fn record_names(&self) -> Result<Arc<Vec<String>>> {
         self.record_names.get(&self.paths.sandboxes(), |directory| {
-            let mut names = files::names_in(directory)?;
+            let mut names = files::list_directory(directory)?;
             names.retain(|name| !name.starts_with('.') && name.ends_with(".json"));
             Ok(names)
         })
@@ -438,7 +451,7 @@ impl Net {
 
     /// Two ids may begin with the same twelve characters; their namespaces would be one.
     fn check_namespace_is_free(&self, intent: &SandboxIntent) -> Result<()> {
-        match self.namesake(&intent.id)? {
+        match self.find_namespace_collision(&intent.id)? {
             None => Ok(()),
             Some(other) => Err(Error::InvalidIntent {
                 subject: format!("container {}", intent.name),
@@ -448,83 +461,90 @@ impl Net {
     }
 
     /// Another container whose namespace has the same name. The names of the records tell.
-    fn namesake(&self, id: &SandboxId) -> Result<Option<SandboxId>> {
+    fn find_namespace_collision(&self, id: &SandboxId) -> Result<Option<SandboxId>> {
         let name = names::sandbox_namespace(id);
         Ok(self.connected_ids()?.into_iter().find(|other| other != id && names::sandbox_namespace(other) == name))
     }
 
     /// The expected content of the shared namespaces, with the container as it was `before`. The container is not in
     /// `state`.
-    fn known(&self, state: &State, before: Option<&SandboxRecord>, record: &SandboxRecord) -> Shared {
+    fn expected_shared_rules(
+        &self,
+        state: &State,
+        before: Option<&SandboxRecord>,
+        record: &SandboxRecord,
+    ) -> SharedRules {
         let (mut state, mut known) = (state.clone(), Plan::default());
         state.sandboxes.extend(before.map(|before| (before.intent.id.clone(), Arc::new(before.clone()))));
         for leg in before.into_iter().chain([record]).flat_map(|record| &record.sandbox.endpoints) {
-            known.space(&state.overlay_place(&leg.network));
+            known.namespace_mut(&state.overlay_namespace(&leg.network));
         }
         self.plan_host(&state, &mut known, &mut Scope::new());
-        Shared::Known(known)
+        SharedRules::Known(known)
     }
 
     /// Observes the scope, extended by the shared rules unless they are already updated.
     fn observe(
         &self,
         state: &State,
-        shared: &Shared,
+        shared: &SharedRules,
         desired: &mut Plan,
         mut scope: Scope,
         linux: &mut Linux,
     ) -> Result<Plan> {
         keep_shared(&scope, desired);
-        let Shared::Known(known) = shared else { return observe::observe(linux, &scope, desired, Plan::default()) };
+        let SharedRules::Known(known) = shared else {
+            return observe::observe(linux, &scope, desired, Plan::default());
+        };
         self.plan_host(state, desired, &mut scope);
         let mut observed = observe::observe(linux, &scope, desired, Plan::default())?;
-        observed.recognise(known);
+        observed.adopt_known_rulesets(known);
         Ok(observed)
     }
 
     /// Makes a sandbox as recorded.
-    fn make(
+    fn apply_sandbox(
         &self,
         state: &State,
         record: &SandboxRecord,
         previous: Option<&SandboxRecord>,
-        shared: &Shared,
+        shared: &SharedRules,
         linux: &mut Linux,
     ) -> Result<()> {
         let (mut desired, mut scope) = (Plan::default(), Scope::new());
         if let Some(previous) = previous {
-            plan::look_into(state, previous, &mut scope);
+            plan::add_sandbox_to_scope(state, previous, &mut scope);
         }
-        plan::sandbox(state, record, &mut desired, &mut scope)?;
+        plan::plan_sandbox(state, record, &mut desired, &mut scope)?;
         if previous.is_none() {
             plan::inherit_forwarding(record, &mut desired);
             // There is nothing in a namespace before there is a record.
-            scope.remove(&Place::Named(names::sandbox_namespace(&record.intent.id)));
+            scope.remove(&NetnsId::Named(names::sandbox_namespace(&record.intent.id)));
         }
-        let joined: Vec<Place> = desired.places.keys().filter(|place| is_overlay(place)).cloned().collect();
+        let joined: Vec<NetnsId> = desired.places.keys().filter(|place| is_overlay(place)).cloned().collect();
         let mut observed = self.observe(state, shared, &mut desired, scope, linux)?;
         // A repeated request may follow one that was killed before it added the routes.
         if let Some(previous) = previous.filter(|previous| previous.intent != record.intent) {
-            leave_way_out(previous, &mut observed, &desired);
+            preserve_default_routes(previous, &mut observed, &desired);
         }
         if let Some(place) = joined.iter().find(|place| !observed.places.contains_key(place)) {
             return Err(Error::OverlayNotHere { network: place.to_string() });
         }
         desired.places.retain(|place, _| !is_overlay(place) || observed.places.contains_key(place));
-        apply::up(linux, &diff::diff(&observed, &desired))?;
+        apply::execute_until_error(linux, &diff::diff(&observed, &desired))?;
         neighbours::announce(state, record, previous, linux);
         if let Some(previous) = previous {
-            forget_left(previous, record, linux);
+            flush_after_network_change(previous, record, linux);
         }
-        if state.alone || matches!(shared, Shared::Amended) {
+        if state.alone || matches!(shared, SharedRules::Amended) {
             return Ok(());
         }
-        self.let_through(state, linux);
-        self.mend(state, record, &observed, linux);
-        self.note_landmarks(state, linux);
-        forget_untranslated(&over_udp([record]), linux);
+        self.allow_bridge_forwarding(state, linux);
+        self.repair_after_connect(state, record, &observed, linux);
+        self.save_fingerprint(state, linux);
+        flush_untranslated_udp(&udp_host_ports([record]), linux);
         if state.sandboxes.len() > 1 && has_no_rules(&observed) {
-            forget_overlooked(state, linux);
+            flush_after_rules_lost(state, linux);
         }
         Ok(())
     }
@@ -533,20 +553,26 @@ impl Net {
     /// which the kernel does asynchronously: deleting each by name would block until every CPU has released it. They
     /// must be down because another process, such as a container that shares the network, may hold the namespace for
     /// long, and the link would keep answering for an address that has been reassigned.
-    fn unmake(&self, state: &State, record: &SandboxRecord, shared: &Shared, linux: &mut Linux) -> Result<()> {
+    fn tear_down_sandbox(
+        &self,
+        state: &State,
+        record: &SandboxRecord,
+        shared: &SharedRules,
+        linux: &mut Linux,
+    ) -> Result<()> {
         if state.alone {
-            return self.unmake_alone(&record.intent.id);
+            return self.tear_down_isolated_sandbox(&record.intent.id);
         }
         let (mut desired, mut scope) = (Plan::default(), Scope::new());
-        plan::look_into(state, record, &mut scope);
+        plan::add_sandbox_to_scope(state, record, &mut scope);
         let mut observed = self.observe(state, shared, &mut desired, scope, linux)?;
         desired.places.retain(|place, _| observed.places.contains_key(place));
-        let own = Place::Named(names::sandbox_namespace(&record.intent.id));
+        let own = NetnsId::Named(names::sandbox_namespace(&record.intent.id));
         let mut ops = Vec::new();
         // Its routes and rules go with the namespace. Its addresses may soon be reassigned, and only the new owner must
         // answer.
         if let Some(space) = observed.places.get_mut(&own) {
-            let Space { addresses, links, .. } = std::mem::take(space);
+            let NetnsState { addresses, links, .. } = std::mem::take(space);
             let values = [(ORPHAN_RETRIES.to_owned(), "1".to_owned())].into();
             ops.push(Op::SetSysctls { place: own.clone(), values });
             let remove = |(link, address)| Op::RemoveAddress { place: own.clone(), link, address };
@@ -559,22 +585,22 @@ impl Net {
             Op::RemoveLink { place, link } => Op::RaiseLink { place, link, up: false },
             other => other,
         }));
-        apply::down(linux, &ops)?;
+        apply::execute_best_effort(linux, &ops)?;
         // A namespace file without a namespace is what a killed connect leaves.
         netns::remove(&record.sandbox.namespace)?;
-        if matches!(shared, Shared::Known(_)) {
-            self.let_through(state, linux);
-            self.note_landmarks(state, linux);
+        if matches!(shared, SharedRules::Known(_)) {
+            self.allow_bridge_forwarding(state, linux);
+            self.save_fingerprint(state, linux);
             if has_no_rules(&observed) {
-                forget_overlooked(state, linux);
+                flush_after_rules_lost(state, linux);
             }
         }
-        forget_translated(record, linux);
+        flush_container_conntrack(record, linux);
         Ok(remove_replaced(&self.paths.sandbox(&record.intent.id))?)
     }
 
     /// The same for a sandbox of which there is nothing outside of its namespace.
-    fn unmake_alone(&self, id: &SandboxId) -> Result<()> {
+    fn tear_down_isolated_sandbox(&self, id: &SandboxId) -> Result<()> {
         netns::remove(&self.paths.namespace(&names::sandbox_namespace(id)))?;
         Ok(remove_replaced(&self.paths.sandbox(id))?)
     }
@@ -585,32 +611,32 @@ impl Net {
         if state.alone {
             return;
         }
-        plan::look_at_host_firewall(scope);
-        let host = desired.space(&Place::Host);
+        plan::add_host_firewall_to_scope(scope);
+        let host = desired.namespace_mut(&NetnsId::Host);
         host.firewall = plan::host_firewall(state);
         host.firewall_ipv6 = plan::host_firewall_ipv6(state);
-        plan::guard(state, desired);
+        plan::add_antispoof_rules(state, desired);
     }
 
     /// Accepts the bridges' traffic in a FORWARD chain with policy DROP. A failure does not fail the container:
     /// `diagnose` reports it.
-    pub(crate) fn let_through(&self, state: &State, linux: &mut Linux) {
+    pub(crate) fn allow_bridge_forwarding(&self, state: &State, linux: &mut Linux) {
         let networks: Vec<&NetworkDefinition> = state.bridged().collect();
-        let Ok(socket) = linux.socket(&Place::Host, Protocol::Netfilter) else { return };
+        let Ok(socket) = linux.socket(&NetnsId::Host, Protocol::Netfilter) else { return };
         // While it is in use, a network is still defined: so nothing is left over where none with IPv6 is.
         let has_ipv6 = state.networks.values().any(|network| network.ipv6.is_some());
         for family in Family::ALL.into_iter().filter(|family| *family == Family::Ipv4 || has_ipv6) {
             let has_it = |network: &&&NetworkDefinition| family == Family::Ipv4 || network.ipv6.is_some();
             let bridges: Vec<String> =
                 networks.iter().filter(has_it).map(|network| plan::bridge_name(network)).collect();
-            if let Err(failure) = foreign::let_through(socket, family, &bridges) {
+            if let Err(failure) = foreign::sync_accept_rules(socket, family, &bridges) {
                 tracing::warn!(%failure, ?family, "cannot allow container traffic in the FORWARD chain");
             }
         }
     }
 
     /// Whether a container may be among the names that this machine has on one of its networks.
-    fn may_be_named(&self, state: &State, record: &SandboxRecord) -> bool {
+    fn may_have_dns_records(&self, state: &State, record: &SandboxRecord) -> bool {
         record.sandbox.endpoints.iter().any(|leg| match leg.overlay {
             true => self.paths.dns_records_here(&leg.network).exists(),
             false => state.networks.get(&leg.network).is_some_and(NetworkDefinition::has_names),
@@ -618,18 +644,22 @@ impl Net {
     }
 
     /// Writes the names that this machine has on every network that one of these records is on.
-    fn write_local_names<'a>(&self, state: &State, records: impl Iterator<Item = &'a SandboxRecord>) -> Result<()> {
+    fn write_local_dns_records<'a>(
+        &self,
+        state: &State,
+        records: impl Iterator<Item = &'a SandboxRecord>,
+    ) -> Result<()> {
         let legs = records.flat_map(|record| &record.sandbox.endpoints);
         let touched: BTreeSet<(&NetworkId, bool)> = legs.map(|leg| (&leg.network, leg.overlay)).collect();
         for (id, is_overlay) in touched {
             if is_overlay {
                 let path = self.paths.dns_records_here(id);
-                match plan::dns_records::here(state, id) {
+                match plan::dns_records::standalone_records(state, id) {
                     Some(names) => records::store(&path, &names)?,
                     None => remove_replaced(&path)?,
                 }
             } else if let Some(network) = state.networks.get(id).filter(|network| network.has_names()) {
-                records::store(&self.paths.dns_records(id), &plan::dns_records::local(state, network))?;
+                records::store(&self.paths.dns_records(id), &plan::dns_records::bridge_records(state, network))?;
             }
         }
         Ok(())
@@ -637,32 +667,32 @@ impl Net {
 }
 
 /// Incrementally adds or removes a container's part of the shared rules. False means that they were not as expected.
-fn amend(linux: &mut Linux, ops: &[Op]) -> bool {
-    apply::up(linux, ops)
+fn try_patch_shared_rules(linux: &mut Linux, ops: &[Op]) -> bool {
+    apply::execute_until_error(linux, ops)
         .inspect_err(|failure| tracing::debug!(%failure, "incremental update failed; rebuilding the shared rules"))
         .is_ok()
 }
 
 /// Whether the host was seen without our table.
 fn has_no_rules(observed: &Plan) -> bool {
-    observed.places.get(&Place::Host).is_some_and(|host| host.firewall.is_none())
+    observed.places.get(&NetnsId::Host).is_some_and(|host| host.firewall.is_none())
 }
 
 /// Keeps the shared namespaces in the plan, so that they are observed but not removed.
 fn keep_shared(scope: &Scope, desired: &mut Plan) {
-    for (place, _) in scope.iter().filter(|(_, reach)| matches!(reach, Reach::Links { .. })) {
-        desired.space(place);
+    for (place, _) in scope.iter().filter(|(_, reach)| matches!(reach, NetnsScope::Links { .. })) {
+        desired.namespace_mut(place);
     }
 }
 
-fn is_overlay(place: &Place) -> bool {
-    matches!(place, Place::Named(name) if name == names::INGRESS_SANDBOX || name.starts_with(names::OVERLAY_PREFIX))
+fn is_overlay(place: &NetnsId) -> bool {
+    matches!(place, NetnsId::Named(name) if name == names::INGRESS_SANDBOX || name.starts_with(names::OVERLAY_PREFIX))
 }
 
 /// A container may have rerouted its traffic, through a VPN for example, so a default route that it once had is not
 /// restored unless its link is.
-fn leave_way_out(previous: &SandboxRecord, observed: &mut Plan, desired: &Plan) {
-    let own = Place::Named(names::sandbox_namespace(&previous.intent.id));
+fn preserve_default_routes(previous: &SandboxRecord, observed: &mut Plan, desired: &Plan) {
+    let own = NetnsId::Named(names::sandbox_namespace(&previous.intent.id));
     let Some((seen, wanted)) = observed.places.get_mut(&own).zip(desired.places.get(&own)) else { return };
     for route in wanted.routes.iter().filter(|route| route.destination.prefix_len() == 0) {
         let leg = previous.sandbox.endpoints.iter().find(|leg| leg.interface == route.link);

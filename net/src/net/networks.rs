@@ -8,7 +8,7 @@ use crate::error::{Error, Result};
 use crate::host::firewalld;
 use crate::model::names;
 use crate::model::network::NetworkDefinition;
-use crate::model::{Place, Plan, Scope};
+use crate::model::{NetnsId, Plan, Scope};
 use crate::net::Net;
 use crate::plan;
 use crate::reconcile::linux::Linux;
@@ -25,8 +25,8 @@ impl Net {
         if !spec.is_for_default_bridge() {
             return self.networks.create(spec);
         }
-        self.at_home(|| {
-            let _lock = self.paths.hold()?;
+        self.in_host_netns(|| {
+            let _lock = self.paths.acquire_lock()?;
             let state = self.state()?;
             self.networks.replace_default(spec, |before| {
                 require_unused(&state, before)?;
@@ -40,11 +40,11 @@ impl Net {
     /// # Errors
     /// [`Error::NetworkPredefined`], [`Error::NetworkInUse`], [`Error::NetworkNotFound`].
     pub fn remove_network(&self, name: &str) -> Result<NetworkDefinition> {
-        self.at_home(|| self.remove_network_now(name))
+        self.in_host_netns(|| self.remove_network_in_current_netns(name))
     }
 
-    fn remove_network_now(&self, name: &str) -> Result<NetworkDefinition> {
-        let lock = self.paths.hold()?;
+    fn remove_network_in_current_netns(&self, name: &str) -> Result<NetworkDefinition> {
+        let lock = self.paths.acquire_lock()?;
         let mut state = self.state()?;
         let definition = self.networks.get(name)?;
         if definition.is_predefined() {
@@ -56,7 +56,7 @@ impl Net {
         }
         require_unused(&state, &definition)?;
         state.networks.remove(&definition.id);
-        if let Some(link) = link_of(&state, &definition) {
+        if let Some(link) = host_link_to_remove(&state, &definition) {
             self.remove_host_link(&state, &link)?;
         }
         self.networks.forget(&definition.id)?;
@@ -64,7 +64,7 @@ impl Net {
         drop(lock);
         // A user-chosen bridge name may be reused, and the user may have chosen its zone too.
         if let Some(bridge) = definition.bridge.as_ref().filter(|name| **name == names::bridge(&definition.id)) {
-            firewalld::forget(bridge);
+            firewalld::remove_bridge(bridge);
         }
         Ok(definition)
     }
@@ -75,28 +75,28 @@ impl Net {
     /// # Errors
     /// [`Error::NetworkInUse`], or the kernel refuses.
     pub fn remove_host_links(&self) -> Result<()> {
-        let lock = self.paths.hold()?;
+        let lock = self.paths.acquire_lock()?;
         let mut state = self.state()?;
         state.networks.values().try_for_each(|network| require_unused(&state, network))?;
         let networks: Vec<NetworkDefinition> = std::mem::take(&mut state.networks).into_values().collect();
-        for link in networks.iter().filter_map(|network| link_of(&state, network)) {
+        for link in networks.iter().filter_map(|network| host_link_to_remove(&state, network)) {
             self.remove_host_link(&state, &link)?;
         }
         drop(lock);
         let bridges = networks.iter().filter(|network| network.is_bridged()).map(plan::bridge_name);
-        bridges.chain([names::GATEWAY_BRIDGE.to_owned()]).for_each(|bridge| firewalld::forget(&bridge));
+        bridges.chain([names::GATEWAY_BRIDGE.to_owned()]).for_each(|bridge| firewalld::remove_bridge(&bridge));
         Ok(())
     }
 
     /// Removes from the host what a local network had there.
     pub(crate) fn remove_host_link(&self, state: &State, link: &str) -> Result<()> {
         let (mut desired, mut scope) = (Plan::default(), Scope::new());
-        plan::look_at(&mut scope, &Place::Host, link);
+        plan::add_link_to_scope(&mut scope, &NetnsId::Host, link);
         self.plan_host(state, &mut desired, &mut scope);
         let mut linux = Linux::new(&self.paths);
         let observed = observe::observe(&mut linux, &scope, &desired, Plan::default())?;
-        apply::down(&mut linux, &diff::diff(&observed, &desired))?;
-        self.let_through(state, &mut linux);
+        apply::execute_best_effort(&mut linux, &diff::diff(&observed, &desired))?;
+        self.allow_bridge_forwarding(state, &mut linux);
         Ok(())
     }
 }
@@ -116,7 +116,7 @@ fn require_unused(state: &State, network: &NetworkDefinition) -> Result<()> {
 
 /// The host link to remove with a network that has left the state: its bridge, or a VLAN link that no other network
 /// uses.
-fn link_of(state: &State, gone: &NetworkDefinition) -> Option<String> {
+fn host_link_to_remove(state: &State, gone: &NetworkDefinition) -> Option<String> {
     let Some(parent) = &gone.parent else { return gone.is_bridged().then(|| plan::bridge_name(gone)) };
     let is_shared =
         state.networks.values().filter_map(|network| network.parent.as_ref()).any(|it| it.link == parent.link);

@@ -21,11 +21,11 @@ impl Net {
     /// # Errors
     /// When the records or the kernel's rules cannot be changed.
     pub fn close_ports(&self, id: &SandboxId) -> Result<()> {
-        self.at_home(|| self.close_ports_now(id))
+        self.in_host_netns(|| self.close_ports_in_current_netns(id))
     }
 
-    fn close_ports_now(&self, id: &SandboxId) -> Result<()> {
-        let _lock = self.paths.hold()?;
+    fn close_ports_in_current_netns(&self, id: &SandboxId) -> Result<()> {
+        let _lock = self.paths.acquire_lock()?;
         let mut state = self.state()?;
         let Some(record) = state.sandboxes.get_mut(id).map(Arc::make_mut) else { return Ok(()) };
         record.closed = true;
@@ -34,6 +34,6 @@ impl Net {
         self.plan_host(&state, &mut desired, &mut scope);
         let mut linux = Linux::new(&self.paths);
         let observed = observe::observe(&mut linux, &scope, &desired, Plan::default())?;
-        apply::up(&mut linux, &diff::diff(&observed, &desired))
+        apply::execute_until_error(&mut linux, &diff::diff(&observed, &desired))
     }
 }

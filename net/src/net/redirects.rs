@@ -20,7 +20,7 @@ use crate::model::intent::{DnsPorts, PublishedPort};
 use crate::model::names;
 use crate::model::op::Op;
 use crate::model::results::Endpoint;
-use crate::model::{Family, Firewall, Place, Plan, Scope};
+use crate::model::{Family, Firewall, NetnsId, Plan, Scope};
 use crate::reconcile::apply;
 use crate::reconcile::diff;
 use crate::reconcile::linux::Linux;
@@ -33,15 +33,15 @@ impl Net {
     /// # Errors
     /// [`Error::SandboxNotFound`], or the kernel refuses.
     pub fn redirect_dns(&self, id: &SandboxId, ports: DnsPorts) -> Result<()> {
-        let (_locks, mut linux) = (self.paths.hold_after(Queue::Joining)?, Linux::new(&self.paths));
-        let before = self.record(id)?;
+        let (_locks, mut linux) = (self.paths.acquire_lock_queued(Queue::Joining)?, Linux::new(&self.paths));
+        let before = self.load_sandbox_record(id)?;
         let mut record = SandboxRecord { dns_redirect: DnsRedirect::Stateless, ..before.clone() };
         record.intent.dns = Some(ports);
         Arc::make_mut(&mut record.sandbox).dns = Some(ports);
         // A rejection takes the kernel some ten milliseconds, and rootless mode is always in a user namespace.
-        if self.uplink.is_some() || needs_nat(id, self.set_own_rules(&before, &record, &mut linux))? {
+        if self.uplink.is_some() || needs_nat(id, self.set_sandbox_rules(&before, &record, &mut linux))? {
             record.dns_redirect = DnsRedirect::Translated;
-            self.set_own_rules(&before, &record, &mut linux)?;
+            self.set_sandbox_rules(&before, &record, &mut linux)?;
         }
         // Store only now: a record that the kernel rejects could not be used for repairs.
         files::store_volatile(&self.paths.sandbox(id), &record)
@@ -53,45 +53,45 @@ impl Net {
     /// # Errors
     /// [`Error::SandboxNotFound`], or the kernel refuses.
     pub fn publish(&self, id: &SandboxId, network: &NetworkId, ports: &[PublishedPort]) -> Result<()> {
-        self.at_home(|| {
-            let (lock, mut linux) = (self.paths.hold()?, Linux::new(&self.paths));
-            let before = self.record(id)?;
+        self.in_host_netns(|| {
+            let (lock, mut linux) = (self.paths.acquire_lock()?, Linux::new(&self.paths));
+            let before = self.load_sandbox_record(id)?;
             let mut record = before.clone();
             for leg in record.intent.endpoints.iter_mut().filter(|leg| leg.network.id() == network) {
                 leg.published = ports.to_vec();
             }
             files::store_volatile(&self.paths.sandbox(id), &record)?;
-            self.set_own_rules(&before, &record, &mut linux)?;
+            self.set_sandbox_rules(&before, &record, &mut linux)?;
             // The host forwards to its local tasks without the balancer.
             let (state, mut desired) = (self.state()?, Plan::default());
-            let known = self.known(&state, Some(&before), &record);
+            let known = self.expected_shared_rules(&state, Some(&before), &record);
             let observed = self.observe(&state, &known, &mut desired, Scope::new(), &mut linux)?;
             desired.places.retain(|place, _| observed.places.contains_key(place));
-            apply::up(&mut linux, &diff::diff(&observed, &desired))?;
-            self.follow_containers(state, &mut linux);
+            apply::execute_until_error(&mut linux, &diff::diff(&observed, &desired))?;
+            self.sync_balancers_with_containers(state, &mut linux);
             drop(lock);
-            forget_misled(&before, &record, &mut linux);
+            flush_unpublished_udp(&before, &record, &mut linux);
             Ok(())
         })
     }
 
     /// A container's record: what was requested and what it got.
-    pub(crate) fn record(&self, id: &SandboxId) -> Result<SandboxRecord> {
+    pub(crate) fn load_sandbox_record(&self, id: &SandboxId) -> Result<SandboxRecord> {
         load(&self.paths.sandbox(id))?.ok_or_else(|| Error::SandboxNotFound { id: id.to_string() })
     }
 
     /// Sets the rules in a container's namespace by its `record`; only what differs, if they are as it was `before`.
-    fn set_own_rules(&self, before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) -> Result<()> {
+    fn set_sandbox_rules(&self, before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) -> Result<()> {
         // Other containers have no part in them.
         let state = State { node: self.node()?, ..State::default() };
-        let place = Place::Named(names::sandbox_namespace(&record.intent.id));
+        let place = NetnsId::Named(names::sandbox_namespace(&record.intent.id));
         let set = |of: fn(&State, &SandboxRecord) -> Option<Firewall>| {
             let ruleset = of(&state, record)?.ruleset?;
             let before = of(&state, before).and_then(|firewall| firewall.ruleset).filter(|before| *before != ruleset);
             Some(Op::SetFirewall { place: place.clone(), ruleset, before })
         };
         let ops: Vec<Op> = set(plan::sandbox_firewall).into_iter().chain(set(plan::sandbox_firewall_ipv6)).collect();
-        apply::up(linux, &ops)
+        apply::execute_until_error(linux, &ops)
     }
 }
 
@@ -109,7 +109,7 @@ fn needs_nat(id: &SandboxId, tried: Result<()>) -> Result<bool> {
 
 /// Deletes the UDP conntrack entries, on the host and in the container, for port mappings that it had `before` and no
 /// longer has.
-fn forget_misled(before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) {
+fn flush_unpublished_udp(before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) {
     let ways = |record: &SandboxRecord| -> BTreeSet<(u16, u16)> {
         let published = record.intent.endpoints.iter().flat_map(|leg| &leg.published);
         published.filter(|port| port.protocol == PortProtocol::Udp).map(|port| (port.published, port.target)).collect()
@@ -124,75 +124,75 @@ fn forget_misled(before: &SandboxRecord, record: &SandboxRecord, linux: &mut Lin
             && own.contains(&connection.answered_by)
             && closed.contains(&(connection.destination_port, connection.answered_at_port))
     };
-    linux.forget(&Place::Named(names::sandbox_namespace(&record.intent.id)), is_misled);
-    linux.forget(&Place::Host, is_misled);
+    linux.flush_conntrack(&NetnsId::Named(names::sandbox_namespace(&record.intent.id)), is_misled);
+    linux.flush_conntrack(&NetnsId::Host, is_misled);
 }
 
 /// Deletes untranslated UDP conntrack entries for newly published ports. Otherwise a client that sends continuously
 /// would never be forwarded.
-pub(crate) fn forget_untranslated(ports: &[u16], linux: &mut Linux) {
+pub(crate) fn flush_untranslated_udp(ports: &[u16], linux: &mut Linux) {
     if ports.is_empty() {
         return;
     }
     // Exclude outgoing traffic to a remote server with the same port, such as DNS.
     let mut own = BTreeSet::new();
     for family in Family::ALL {
-        let found = linux.route(&Place::Host).ok().and_then(|socket| route::addresses(socket, family).ok());
+        let found = linux.route_socket(&NetnsId::Host).ok().and_then(|socket| route::addresses(socket, family).ok());
         own.extend(found.into_iter().flatten().map(|(_, address)| address.addr()));
     }
-    linux.forget(&Place::Host, |connection| {
+    linux.flush_conntrack(&NetnsId::Host, |connection| {
         connection.is_udp()
-            && !connection.is_led_on()
+            && !connection.is_dnat()
             && ports.contains(&connection.destination_port)
             && (own.contains(&connection.destination) || connection.destination.is_loopback())
     });
 }
 
 /// Deletes a container's DNAT conntrack entries, or the next container with its address would get its traffic.
-pub(super) fn forget_translated(record: &SandboxRecord, linux: &mut Linux) {
+pub(super) fn flush_container_conntrack(record: &SandboxRecord, linux: &mut Linux) {
     if record.sandbox.ports.is_empty() && record.intent.endpoints.iter().all(|leg| leg.published.is_empty()) {
         return;
     }
     let ipv4 = ports::published_address(&record.sandbox);
     let ipv6 = ports::published_ipv6_address(&record.sandbox.endpoints);
     let own = [ipv4.map(IpAddr::from), ipv6.map(IpAddr::from)];
-    linux.forget_of(&Place::Host, ipv4.filter(|_| ipv6.is_none()), |connection| {
+    linux.flush_conntrack_by_reply_source(&NetnsId::Host, ipv4.filter(|_| ipv6.is_none()), |connection| {
         own.contains(&Some(connection.answered_by))
     });
 }
 
 /// The same for a container that has left the network through which its ports were published. If it is still on that
 /// network but its ports now use another, only UDP flows are reset: connections reply from the address they reached.
-pub(super) fn forget_left(before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) {
+pub(super) fn flush_after_network_change(before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) {
     let stays = |old: &Endpoint| record.sandbox.endpoints.iter().any(|leg| leg.addresses().eq(old.addresses()));
     let ipv4 = ports::published_address(&before.sandbox).map(IpAddr::from);
     let ipv6 = ports::published_ipv6_address(&before.sandbox.endpoints).map(IpAddr::from);
     let mut left = before.sandbox.endpoints.iter().filter(|leg| !stays(leg)).flat_map(|leg| leg.addresses());
     if left.any(|address| [ipv4, ipv6].contains(&Some(address))) {
-        return forget_translated(before, linux);
+        return flush_container_conntrack(before, linux);
     }
     let now = [
         ports::published_address(&record.sandbox).map(IpAddr::from),
         ports::published_ipv6_address(&record.sandbox.endpoints).map(IpAddr::from),
     ];
     let given_up: Vec<IpAddr> = [ipv4, ipv6].into_iter().filter(|old| !now.contains(old)).flatten().collect();
-    if !given_up.is_empty() && !over_udp([before]).is_empty() {
-        linux.forget(&Place::Host, |connection| {
-            connection.is_udp() && connection.is_led_on() && given_up.contains(&connection.answered_by)
+    if !given_up.is_empty() && !udp_host_ports([before]).is_empty() {
+        linux.flush_conntrack(&NetnsId::Host, |connection| {
+            connection.is_udp() && connection.is_dnat() && given_up.contains(&connection.answered_by)
         });
     }
 }
 
 /// Deletes UDP conntrack entries created while the host lacked skep's rules, as after a firewall reload. They would
 /// stay untranslated as long as traffic flows, both to containers' ports and from containers outwards.
-pub(crate) fn forget_overlooked(state: &State, linux: &mut Linux) {
+pub(crate) fn flush_after_rules_lost(state: &State, linux: &mut Linux) {
     let legs = state.records().flat_map(|record| &record.sandbox.endpoints).filter(|leg| leg.is_bridged());
     let own: BTreeSet<IpAddr> = legs.flat_map(|leg| leg.addresses()).collect();
     if own.is_empty() {
         return;
     }
-    forget_untranslated(&over_udp(state.records()), linux);
-    linux.forget(&Place::Host, |connection| {
+    flush_untranslated_udp(&udp_host_ports(state.records()), linux);
+    linux.flush_conntrack(&NetnsId::Host, |connection| {
         connection.is_udp()
             && !connection.is_answered
             && connection.answered_to == connection.source
@@ -202,7 +202,7 @@ pub(crate) fn forget_overlooked(state: &State, linux: &mut Linux) {
 }
 
 /// The UDP host ports that these containers publish.
-pub(super) fn over_udp<'a>(records: impl IntoIterator<Item = &'a SandboxRecord>) -> Vec<u16> {
+pub(super) fn udp_host_ports<'a>(records: impl IntoIterator<Item = &'a SandboxRecord>) -> Vec<u16> {
     let ports = records.into_iter().flat_map(|record| &record.sandbox.ports);
     ports.filter(|port| port.protocol == PortProtocol::Udp).map(|port| port.host_port).collect()
 }

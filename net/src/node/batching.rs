@@ -9,15 +9,15 @@ use crate::model::ids::{NetworkId, ServiceId};
 use crate::model::intent::NodeIntent;
 
 /// So many new services are made at a time.
-const PART: usize = 250;
+const BATCH_SIZE: usize = 250;
 /// So many services take as long as one network, with its namespaces and links.
-const NETWORK: usize = 25;
+const NETWORK_COST: usize = 25;
 
 /// A network, or a service on it.
-type Piece<'a> = (&'a NetworkId, Option<&'a ServiceId>);
+type BatchItem<'a> = (&'a NetworkId, Option<&'a ServiceId>);
 
 /// The pieces that `known` has not.
-fn pieces<'a>(intent: &'a NodeIntent, known: &'a NodeIntent) -> impl Iterator<Item = Piece<'a>> {
+fn new_items<'a>(intent: &'a NodeIntent, known: &'a NodeIntent) -> impl Iterator<Item = BatchItem<'a>> {
     let had: HashSet<&NetworkId> = known.networks.iter().map(|network| &network.id).collect();
     let networks = intent.networks.iter().map(|network| &network.id).filter(move |id| !had.contains(id));
     let services = intent.services.since(&known.services).filter_map(|(old, new)| new.filter(|_| old.is_none()));
@@ -25,18 +25,18 @@ fn pieces<'a>(intent: &'a NodeIntent, known: &'a NodeIntent) -> impl Iterator<It
 }
 
 /// The first batch of `wanted`, if much of it is missing from `known`. `None` if it can all be applied at once.
-pub(crate) fn first_part(wanted: &NodeIntent, known: Option<&NodeIntent>) -> Option<NodeIntent> {
-    let nothing = NodeIntent { networks: Vec::new(), ..wanted.frame() };
+pub(crate) fn first_batch(wanted: &NodeIntent, known: Option<&NodeIntent>) -> Option<NodeIntent> {
+    let nothing = NodeIntent { networks: Vec::new(), ..wanted.without_members() };
     let known = known.unwrap_or(&nothing);
-    let mut new: Vec<Piece<'_>> = pieces(wanted, known).collect();
+    let mut new: Vec<BatchItem<'_>> = new_items(wanted, known).collect();
     // Each network comes before its services.
     new.sort_unstable();
     let mut cost = 0;
-    let fits = |(_, service): &Piece<'_>| {
-        cost += if service.is_some() { 1 } else { NETWORK };
-        cost <= PART
+    let fits = |(_, service): &BatchItem<'_>| {
+        cost += if service.is_some() { 1 } else { NETWORK_COST };
+        cost <= BATCH_SIZE
     };
-    let late: HashSet<Piece<'_>> = new.into_iter().skip_while(fits).collect();
+    let late: HashSet<BatchItem<'_>> = new.into_iter().skip_while(fits).collect();
     if late.is_empty() {
         return None;
     }
@@ -107,15 +107,15 @@ mod tests {
     fn much_that_is_new_comes_in_parts_and_what_is_there_stays() {
         let (before, wanted) = (intent(2, 100), intent(30, 200));
         let mut steps = vec![before];
-        while let Some(part) = first_part(&wanted, steps.last()) {
+        while let Some(part) = first_batch(&wanted, steps.last()) {
             steps.push(part);
         }
         steps.push(wanted);
         for (number, (then, now)) in steps.iter().zip(&steps[1..]).enumerate() {
             now.validate().unwrap();
             assert!(then.lost_endpoints(now).next().is_none(), "step {number}");
-            let new = pieces(now, then).count();
-            assert!((1..=PART).contains(&new), "{new} in step {number}");
+            let new = new_items(now, then).count();
+            assert!((1..=BATCH_SIZE).contains(&new), "{new} in step {number}");
             assert_eq!(now.endpoints.len(), now.services.len(), "tasks come with their services");
         }
         assert!(steps.len() > 20, "{}", steps.len());
@@ -124,9 +124,9 @@ mod tests {
     #[test]
     fn little_comes_at_once() {
         let wanted = intent(3, 50);
-        assert_eq!(first_part(&wanted, None), None);
-        assert_eq!(first_part(&intent(30, 1), Some(&intent(29, 1))), None);
+        assert_eq!(first_batch(&wanted, None), None);
+        assert_eq!(first_batch(&intent(30, 1), Some(&intent(29, 1))), None);
         // Who has too much has nothing to wait for.
-        assert_eq!(first_part(&wanted, Some(&intent(30, 200))), None);
+        assert_eq!(first_batch(&wanted, Some(&intent(30, 200))), None);
     }
 }

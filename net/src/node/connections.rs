@@ -16,18 +16,18 @@ use crate::kernel::nft::conntrack::Connection;
 use crate::model::intent::{NodeIntent, OverlayEndpoint, OverlayIntent};
 use crate::model::op::Op;
 use crate::model::results::Endpoint;
-use crate::model::{Layer, Place};
-use crate::net::forget_untranslated;
+use crate::model::{Layer, NetnsId};
+use crate::net::flush_untranslated_udp;
 use crate::reconcile::linux::Linux;
 use crate::state::{NodeRecord, State};
 use crate::{plan, ports};
 
 /// How long a draining backend has for its first reply to a UDP client, which would be lost once the client is moved. A
 /// client without a reply by then is assumed to expect none, like a sender of logs or metrics.
-const FIRST_ANSWER: Duration = Duration::from_millis(250);
+const FIRST_REPLY_GRACE: Duration = Duration::from_millis(250);
 
 /// Whether rules for routed packets are changed in a place.
-pub(super) fn has_new_rules(ops: &[Op], place: &Place) -> bool {
+pub(super) fn has_new_rules(ops: &[Op], place: &NetnsId) -> bool {
     ops.iter().any(|op| match op {
         Op::SetFirewall { place: changed, ruleset, .. } | Op::AmendFirewall { place: changed, ruleset, .. } => {
             changed == place && ruleset.layer != Layer::Frames
@@ -39,76 +39,81 @@ pub(super) fn has_new_rules(ops: &[Op], place: &Place) -> bool {
 /// Conntrack entries that may be stale after a change. A busy host tracks half a million, and a scan takes the kernel a
 /// tenth of a second, so deletion is deferred until no starting or stopping container waits for it.
 #[derive(Debug)]
-pub(super) struct Stale {
+pub(super) struct StaleConnections {
     state: State,
     /// All backends that have gone or get nothing new since the last time, if that is known.
     lost: Option<Vec<OverlayEndpoint>>,
-    changed: BTreeSet<Place>,
-    /// The namespaces in which UDP flows may be misrouted, see [`senders`].
-    misleading: BTreeSet<Place>,
+    changed: BTreeSet<NetnsId>,
+    /// The namespaces in which UDP flows may be misrouted, see [`udp_conntrack`].
+    misleading: BTreeSet<NetnsId>,
 }
 
-impl Stale {
+impl StaleConnections {
     /// In the places that are changed.
-    pub(super) fn new(state: &State, lost: Option<Vec<OverlayEndpoint>>, is_changed: impl Fn(&Place) -> bool) -> Self {
-        let balancers = state.node.iter().flat_map(|node| &node.intent.networks).map(plan::balancer_place);
-        let changed = balancers.chain([Place::Host]).filter(is_changed).collect();
+    pub(super) fn new(
+        state: &State,
+        lost: Option<Vec<OverlayEndpoint>>,
+        is_changed: impl Fn(&NetnsId) -> bool,
+    ) -> Self {
+        let balancers = state.node.iter().flat_map(|node| &node.intent.networks).map(plan::balancer_namespace);
+        let changed = balancers.chain([NetnsId::Host]).filter(is_changed).collect();
         Self { state: state.clone(), lost, changed, misleading: BTreeSet::new() }
     }
 
     /// Also covers the UDP flows in these namespaces.
-    pub(super) fn with_senders(self, misleading: BTreeSet<Place>) -> Self {
+    pub(super) fn with_udp_flows(self, misleading: BTreeSet<NetnsId>) -> Self {
         Self { misleading, ..self }
     }
 
     /// The same in all that are changed, as it is not known how.
-    pub(super) fn with_all_senders(self) -> Self {
+    pub(super) fn with_all_udp_flows(self) -> Self {
         Self { misleading: self.changed.clone(), ..self }
     }
 
     /// Splits off the work for removed backends and misrouted UDP flows, which can run in the background: no task's
     /// stop waits for it.
-    fn take_unawaited(&mut self) -> Option<Self> {
+    fn take_background_work(&mut self) -> Option<Self> {
         let intent = &self.state.node.as_ref()?.intent;
-        let gone = self.lost.as_mut().map(|lost| lost.extract_if(.., |lost| !is_there(intent, lost)).collect());
+        let gone =
+            self.lost.as_mut().map(|lost| lost.extract_if(.., |lost| !is_endpoint_reachable(intent, lost)).collect());
         let (gone, misleading): (Vec<_>, _) = (gone.unwrap_or_default(), std::mem::take(&mut self.misleading));
-        let changed = self.changed.iter().filter(|place| **place != Place::Host).cloned().collect();
+        let changed = self.changed.iter().filter(|place| **place != NetnsId::Host).cloned().collect();
         let is_any = !gone.is_empty() || !misleading.is_empty();
         is_any.then(|| Self { state: self.state.clone(), lost: Some(gone), changed, misleading })
     }
 
     /// Deletes the stale entries.
-    pub(super) fn forget(self, linux: &mut Linux) {
+    pub(super) fn flush(self, linux: &mut Linux) {
         let Some(node) = &self.state.node else { return };
-        let at_host = node.ingress_gateway_address.is_some() && self.changed.contains(&Place::Host);
+        let at_host = node.ingress_gateway_address.is_some() && self.changed.contains(&NetnsId::Host);
         let udp = if at_host { node.intent.services.published(PortProtocol::Udp) } else { Vec::new() };
         let pass = |is_last, linux: &mut Linux| {
-            let moving = Moving { is_last, has_spared: Cell::new(false) };
-            forget_lost_backends(node, linux, self.lost.as_deref(), &self.changed, &moving);
-            forget_senders(&self.state, node, &udp, &moving, linux);
+            let moving = DrainPass { is_last, has_spared: Cell::new(false) };
+            flush_lost_backends(node, linux, self.lost.as_deref(), &self.changed, &moving);
+            flush_local_udp_flows(&self.state, node, &udp, &moving, linux);
             moving.has_spared.get()
         };
         let has_spared = pass(false, linux);
-        udp_conntrack::forget(&self.state, node, &self.misleading, linux);
+        udp_conntrack::flush_misrouted(&self.state, node, &self.misleading, linux);
         // Senders to ports that the mesh publishes over UDP are seen as new.
-        forget_untranslated(&udp, linux);
+        flush_untranslated_udp(&udp, linux);
         if has_spared {
-            thread::sleep(FIRST_ANSWER);
+            thread::sleep(FIRST_REPLY_GRACE);
             pass(true, linux);
         }
     }
 }
 
 /// One pass over the connections of draining backends.
-struct Moving {
-    /// [`FIRST_ANSWER`] is over.
+struct DrainPass {
+    /// [`FIRST_REPLY_GRACE`] is over.
     is_last: bool,
     has_spared: Cell<bool>,
 }
 
-impl Moving {
+impl DrainPass {
     /// Whether this connection should move to another backend now.
-    fn takes(&self, connection: &Connection) -> bool {
+    fn should_move(&self, connection: &Connection) -> bool {
         let waits = connection.is_udp() && !connection.is_answered && !self.is_last;
         self.has_spared.set(self.has_spared.get() || waits);
         connection.is_udp() && !waits
@@ -118,48 +123,52 @@ impl Moving {
 /// Deletes the connections of removed backends on one background thread, while further changes are applied. Backends
 /// removed meanwhile are batched into its next scan.
 #[derive(Debug, Default)]
-pub(crate) struct Cutter(Arc<Cuts>);
+pub(crate) struct ConntrackFlusher(Arc<FlushQueue>);
 
 #[derive(Debug, Default)]
-struct Cuts {
-    work: Mutex<Work>,
+struct FlushQueue {
+    work: Mutex<FlushState>,
     done: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Work {
+struct FlushState {
     /// The backends whose connections are being deleted; `None` while no thread runs.
     present: Option<Vec<OverlayEndpoint>>,
-    next: Option<Stale>,
+    next: Option<StaleConnections>,
 }
 
-impl Cutter {
+impl ConntrackFlusher {
     /// Deletes stale entries. Those that a caller depends on are gone when this returns; the rest go in the background.
-    pub(super) fn forget(&self, mut stale: Stale, paths: &NetPaths, linux: &mut Linux) {
-        let gone = stale.take_unawaited();
-        stale.forget(linux);
+    pub(super) fn flush(&self, mut stale: StaleConnections, paths: &NetPaths, linux: &mut Linux) {
+        let gone = stale.take_background_work();
+        stale.flush(linux);
         if gone.is_some_and(|gone| self.0.lock().add(gone)) {
             let (cuts, paths) = (Arc::clone(&self.0), paths.clone());
-            let cut = move || cuts.carry_out(|gone| gone.forget(&mut Linux::new(&paths)));
+            let cut = move || cuts.run_until_empty(|gone| gone.flush(&mut Linux::new(&paths)));
             if thread::Builder::new().name("skep-cut".to_owned()).spawn(cut).is_err() {
-                self.0.carry_out(|gone| gone.forget(linux));
+                self.0.run_until_empty(|gone| gone.flush(linux));
             }
         }
     }
 
     /// Waits until no pending deletion can hit a new connection to a backend of this intent.
-    pub(super) fn spare(&self, intent: &NodeIntent) {
-        drop(self.0.done.wait_while(self.0.lock(), |work| work.gone().any(|gone| is_there(intent, gone))));
+    pub(super) fn wait_for_conflicting_flush(&self, intent: &NodeIntent) {
+        drop(
+            self.0.done.wait_while(self.0.lock(), |work| {
+                work.removed_backends().any(|gone| is_endpoint_reachable(intent, gone))
+            }),
+        );
     }
 }
 
-impl Cuts {
-    fn lock(&self) -> MutexGuard<'_, Work> {
+impl FlushQueue {
+    fn lock(&self) -> MutexGuard<'_, FlushState> {
         self.work.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Processes the queue until it is empty.
-    fn carry_out(&self, mut cut: impl FnMut(Stale)) {
+    fn run_until_empty(&self, mut cut: impl FnMut(StaleConnections)) {
         loop {
             let next = self.lock().take();
             self.done.notify_all();
@@ -169,9 +178,9 @@ impl Cuts {
     }
 }
 
-impl Work {
+impl FlushState {
     /// Queues work, and returns whether a thread has to be started.
-    fn add(&mut self, mut gone: Stale) -> bool {
+    fn add(&mut self, mut gone: StaleConnections) -> bool {
         if let Some(earlier) = self.next.take() {
             gone.lost.get_or_insert_default().extend(earlier.lost.into_iter().flatten());
             gone.changed.extend(earlier.changed);
@@ -184,31 +193,31 @@ impl Work {
     }
 
     /// The next cut, after the present one has ended.
-    fn take(&mut self) -> Option<Stale> {
+    fn take(&mut self) -> Option<StaleConnections> {
         let next = self.next.take();
         self.present = next.as_ref().map(|next| next.lost.clone().unwrap_or_default());
         next
     }
 
-    fn gone(&self) -> impl Iterator<Item = &OverlayEndpoint> {
+    fn removed_backends(&self) -> impl Iterator<Item = &OverlayEndpoint> {
         self.present.iter().chain(self.next.iter().flat_map(|next| &next.lost)).flatten()
     }
 }
 
 /// Deletes the connections of a removed routing mesh. As long as the host does any NAT, it would keep sending them to
 /// the balancer's address, where nothing rejects them.
-pub(super) fn forget_mesh(before: &State, linux: &mut Linux) {
+pub(super) fn flush_mesh_connections(before: &State, linux: &mut Linux) {
     let Some(ipv4) = before.node.as_ref().and_then(|node| node.ingress_gateway_address) else { return };
     let ipv6 = before.mesh_ipv6_address().map(IpAddr::from);
     let mesh = [Some(IpAddr::from(ipv4)), ipv6];
-    linux.forget_of(&Place::Host, ipv6.is_none().then_some(ipv4), |connection| {
-        connection.is_led_on() && mesh.contains(&Some(connection.answered_by))
+    linux.flush_conntrack_by_reply_source(&NetnsId::Host, ipv6.is_none().then_some(ipv4), |connection| {
+        connection.is_dnat() && mesh.contains(&Some(connection.answered_by))
     });
 }
 
 /// Whether an endpoint's address is still reachable.
-fn is_there(intent: &NodeIntent, endpoint: &OverlayEndpoint) -> bool {
-    intent.endpoint(&endpoint.network, endpoint.address).is_some_and(OverlayEndpoint::is_there)
+fn is_endpoint_reachable(intent: &NodeIntent, endpoint: &OverlayEndpoint) -> bool {
+    intent.endpoint(&endpoint.network, endpoint.address).is_some_and(OverlayEndpoint::is_reachable)
 }
 
 /// Whether a backend that is lost may have connections that must not go on. Of one that is still there, those are the ones over UDP,
@@ -216,12 +225,12 @@ fn is_there(intent: &NodeIntent, endpoint: &OverlayEndpoint) -> bool {
 fn may_have_stale(intent: &NodeIntent, network: &OverlayIntent, lost: &OverlayEndpoint) -> bool {
     let service = lost.service.as_ref().and_then(|id| intent.service(&network.id, id));
     let has_udp = service.is_none_or(|service| service.ports.iter().any(|port| port.protocol == PortProtocol::Udp));
-    lost.network == network.id && (!network.ingress || has_udp || !is_there(intent, lost))
+    lost.network == network.id && (!network.ingress || has_udp || !is_endpoint_reachable(intent, lost))
 }
 
 /// Deletes the UDP flows that the host forwards directly, on these ports, to a draining local task, so that they move
 /// to another backend like those through the balancer.
-fn forget_senders(state: &State, node: &NodeRecord, published: &[u16], moving: &Moving, linux: &mut Linux) {
+fn flush_local_udp_flows(state: &State, node: &NodeRecord, published: &[u16], moving: &DrainPass, linux: &mut Linux) {
     let Some(ingress) = node.ingress().filter(|_| !published.is_empty()) else { return };
     let is_passed_over = |leg: &Endpoint| leg.network == ingress.id && !node.serves(leg);
     let sandboxes = state.records().map(|record| &record.sandbox);
@@ -232,29 +241,29 @@ fn forget_senders(state: &State, node: &NodeRecord, published: &[u16], moving: &
     });
     let doors: BTreeSet<IpAddr> = doors.collect();
     if !doors.is_empty() {
-        linux.forget(&Place::Host, |connection| {
-            connection.is_led_on()
+        linux.flush_conntrack(&NetnsId::Host, |connection| {
+            connection.is_dnat()
                 && published.contains(&connection.destination_port)
                 && doors.contains(&connection.answered_by)
-                && moving.takes(connection)
+                && moving.should_move(connection)
         });
     }
 }
 
 /// Deletes the connections to removed backends, so that they are refused instead of hanging, and the UDP flows of
 /// draining backends, which have no close and must be moved.
-fn forget_lost_backends(
+fn flush_lost_backends(
     node: &NodeRecord,
     linux: &mut Linux,
     lost: Option<&[OverlayEndpoint]>,
-    changed: &BTreeSet<Place>,
-    moving: &Moving,
+    changed: &BTreeSet<NetnsId>,
+    moving: &DrainPass,
 ) {
     if lost.is_some_and(<[_]>::is_empty) {
         return;
     }
     let balanced =
-        |network: &&OverlayIntent| network.lb_address.is_some() && changed.contains(&plan::balancer_place(network));
+        |network: &&OverlayIntent| network.lb_address.is_some() && changed.contains(&plan::balancer_namespace(network));
     for network in node.intent.networks.iter().filter(balanced) {
         let here = |lost: &[OverlayEndpoint]| -> BTreeSet<Ipv4Addr> {
             lost.iter().filter(|lost| may_have_stale(&node.intent, network, lost)).map(|lost| lost.address).collect()
@@ -266,15 +275,15 @@ fn forget_lost_backends(
             _ => None,
         };
         let serves = |backend| {
-            let present = node.intent.endpoint(&network.id, backend).filter(|endpoint| endpoint.is_there());
+            let present = node.intent.endpoint(&network.id, backend).filter(|endpoint| endpoint.is_reachable());
             present.map(|endpoint| endpoint.service.is_none() || endpoint.serving)
         };
-        linux.forget_of(&plan::balancer_place(network), only, |connection| {
-            let Some(backend) = network.ipv4_of(connection.answered_by) else { return false };
-            connection.is_led_on()
+        linux.flush_conntrack_by_reply_source(&plan::balancer_namespace(network), only, |connection| {
+            let Some(backend) = network.canonical_ipv4(connection.answered_by) else { return false };
+            connection.is_dnat()
                 && network.subnet_of(backend).is_some()
                 && lost.as_ref().is_none_or(|lost| lost.contains(&backend))
-                && serves(backend).is_none_or(|serves| !serves && moving.takes(connection))
+                && serves(backend).is_none_or(|serves| !serves && moving.should_move(connection))
         });
     }
 }
@@ -285,7 +294,7 @@ mod tests {
     use super::*;
     use crate::model::ids::NetworkId;
 
-    fn gone(last: u8) -> Stale {
+    fn gone(last: u8) -> StaleConnections {
         let endpoint = OverlayEndpoint {
             network: NetworkId::new("app").unwrap(),
             address: Ipv4Addr::new(10, 0, 0, last),
@@ -295,23 +304,23 @@ mod tests {
             draining: false,
             names: Vec::new(),
         };
-        let changed = [Place::Named(last.to_string())].into();
-        Stale { state: State::default(), lost: Some(vec![endpoint]), changed, misleading: BTreeSet::new() }
+        let changed = [NetnsId::Named(last.to_string())].into();
+        StaleConnections { state: State::default(), lost: Some(vec![endpoint]), changed, misleading: BTreeSet::new() }
     }
 
     #[test]
     fn backends_that_go_during_a_cut_share_the_next() {
-        let cuts = Cuts::default();
+        let cuts = FlushQueue::default();
         assert!(cuts.lock().add(gone(1)));
         let mut seen = Vec::new();
-        cuts.carry_out(|cut| {
+        cuts.run_until_empty(|cut| {
             if seen.is_empty() {
                 assert!(![2, 3].into_iter().any(|last| cuts.lock().add(gone(last))), "one thread is enough");
             }
-            seen.push((cut.lost.unwrap().len(), cut.changed.len(), cuts.lock().gone().count()));
+            seen.push((cut.lost.unwrap().len(), cut.changed.len(), cuts.lock().removed_backends().count()));
         });
         assert_eq!(seen, [(1, 1, 3), (2, 2, 2)]);
-        assert_eq!(cuts.lock().gone().count(), 0);
+        assert_eq!(cuts.lock().removed_backends().count(), 0);
         assert!(cuts.lock().add(gone(4)));
     }
 }

@@ -4,9 +4,9 @@
 //! the kernel and in no intent is found by name, so a killed call leaves nothing that the next does
 //! not see.
 //!
-//! There are three strategies, each a fallback for the one before: an [`Excerpt`] for changed backends and services,
+//! There are three strategies, each a fallback for the one before: an [`PartialPlan`] for changed backends and services,
 //! without reading the kernel; a diff of the whole plan against the last one, reading only the namespaces that differ;
-//! and a full scan of everything but the containers that the [`Vigil`] knows to be unchanged.
+//! and a full scan of everything but the containers that the [`ChangeTracker`] knows to be unchanged.
 
 pub(crate) mod batching;
 mod connections;
@@ -16,31 +16,31 @@ mod record;
 mod summary;
 mod udp_conntrack;
 
-use crate::reconcile::failure_domains::is_of_node;
+use crate::reconcile::failure_domains::is_node_namespace;
 use crate::reconcile::failure_domains::is_sandbox;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-pub(crate) use self::partial_plan::Excerpt;
-use crate::reconcile::change_tracker::Vigil;
-pub(crate) use connections::Cutter;
-use connections::{Stale, has_new_rules};
-use names::Names;
+pub(crate) use self::partial_plan::PartialPlan;
+use crate::reconcile::change_tracker::ChangeTracker;
+pub(crate) use connections::ConntrackFlusher;
+use connections::{StaleConnections, has_new_rules};
+use names::OverlayDnsFiles;
 use record::RecordFile;
-pub(crate) use record::underlay;
+pub(crate) use record::underlay_link_mtu;
 
 use crate::error::{Error, Result};
 use crate::host::firewalld;
-use crate::kernel::netns::outside_of_event_loops;
+use crate::kernel::netns::outside_async_runtime;
 use crate::kernel::{netns, sysctl};
 use crate::model::ids::{NetworkId, SandboxId};
 use crate::model::intent::{NodeIntent, OverlayEndpoint, OverlayIntent};
 use crate::model::names::{sandbox_namespace, veth};
 use crate::model::op::Op;
 use crate::model::results::{NodeFailure, NodeReport};
-use crate::model::{Layer, Place, Plan, Reach, Scope, Space};
-use crate::net::{Net, forget_overlooked};
+use crate::model::{Layer, NetnsId, NetnsScope, NetnsState, Plan, Scope};
+use crate::net::{Net, flush_after_rules_lost};
 use crate::reconcile::diff;
 use crate::reconcile::failure_domains;
 use crate::reconcile::failure_domains::{Part, Parts};
@@ -52,7 +52,7 @@ use crate::{files, plan};
 
 /// How long incremental changes may rely on the cached kernel state; after that a full scan looks for external changes.
 /// An agent scans sooner when it is idle.
-const TRUST: Duration = Duration::from_secs(30);
+const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What was applied last, and when the last full scan ran.
 #[derive(Debug)]
@@ -63,31 +63,32 @@ pub(crate) struct Applied {
     /// The requested intent, if parts of it were left out of the record.
     asked: Option<NodeIntent>,
     file: RecordFile,
-    names: Names,
-    known: Known,
+    names: OverlayDnsFiles,
+    known: KernelCache,
     looked: Instant,
 }
 
 impl Applied {
-    fn wanted(&self) -> &NodeIntent {
+    fn requested_intent(&self) -> &NodeIntent {
         self.asked.as_ref().unwrap_or(&self.record.intent)
     }
 }
 
 /// The cached kernel state.
 #[derive(Debug, Default)]
-pub(crate) struct Known {
+pub(crate) struct KernelCache {
     /// `None` after an excerpt was applied; it is then planned again on demand.
     plan: Option<Plan>,
     /// The digests of the tables in the node's own namespaces. The host's are also changed by other processes.
-    digests: BTreeMap<(Place, Layer), u64>,
+    digests: BTreeMap<(NetnsId, Layer), u64>,
     /// The namespaces in which an operation failed: their state is unknown, and only they are retried.
-    unsettled: BTreeSet<Place>,
+    unsettled: BTreeSet<NetnsId>,
 }
 
-impl Known {
-    fn new(plan: Plan, unsettled: BTreeSet<Place>) -> Self {
-        let own = plan.places.iter().filter(|(place, _)| matches!(place, Place::Named(name) if is_of_node(name)));
+impl KernelCache {
+    fn new(plan: Plan, unsettled: BTreeSet<NetnsId>) -> Self {
+        let own =
+            plan.places.iter().filter(|(place, _)| matches!(place, NetnsId::Named(name) if is_node_namespace(name)));
         let tables = own.flat_map(|(place, space)| {
             Layer::ALL.map(|layer| Some(((place.clone(), layer), space.table(layer)?.fingerprint.digest)))
         });
@@ -95,7 +96,7 @@ impl Known {
     }
 
     /// Fills the cached table digests into these operations, and updates the cache as if they had succeeded.
-    fn amend(&mut self, ops: &mut [Op]) {
+    fn apply_partial_ops(&mut self, ops: &mut [Op]) {
         self.plan = None;
         for op in ops {
             if let Op::AmendFirewall { place, before, ruleset, digest } = op
@@ -109,12 +110,12 @@ impl Known {
 }
 
 /// One reconcile pass under the lock: its target state and its results.
-struct Turn {
+struct ReconcilePass {
     state: State,
     record: Arc<NodeRecord>,
     linux: Linux,
     report: NodeReport,
-    stale: Option<Stale>,
+    stale: Option<StaleConnections>,
 }
 
 impl Net {
@@ -128,83 +129,90 @@ impl Net {
     /// # Errors
     /// What concerns all networks: the state or the kernel cannot be read. Applying again continues where this ended.
     pub fn apply_node(&self, intent: &NodeIntent) -> Result<NodeReport> {
-        outside_of_event_loops(|| self.apply_node_now(intent))
+        outside_async_runtime(|| self.apply_node_in_batches(intent))
     }
 
-    fn apply_node_now(&self, intent: &NodeIntent) -> Result<NodeReport> {
-        let known = self.wanted_last()?;
-        let wanted = intent.without_strays(known.as_ref());
+    fn apply_node_in_batches(&self, intent: &NodeIntent) -> Result<NodeReport> {
+        let known = self.last_requested_intent()?;
+        let wanted = intent.without_orphans(known.as_ref());
         let (mut operations, mut messages) = (0, 0);
-        let mut next = batching::first_part(&wanted, known.as_ref());
+        let mut next = batching::first_batch(&wanted, known.as_ref());
         while let Some(part) = next {
-            let made = self.apply_part(part.clone())?;
+            let made = self.apply_batch(part.clone())?;
             (operations, messages) = (operations + made.operations, messages + made.messages);
-            self.paths.give_way();
-            next = batching::first_part(&wanted, Some(&part));
+            self.paths.yield_to_waiters();
+            next = batching::first_batch(&wanted, Some(&part));
         }
-        let report = self.apply_part(wanted)?;
+        let report = self.apply_batch(wanted)?;
         Ok(NodeReport { operations: operations + report.operations, messages: messages + report.messages, ..report })
     }
 
     /// The last requested intent, without members of unlisted networks.
-    fn wanted_last(&self) -> Result<Option<NodeIntent>> {
+    fn last_requested_intent(&self) -> Result<Option<NodeIntent>> {
         if let Some(applied) = self.applied().as_ref() {
-            return Ok(Some(applied.wanted().clone()));
+            return Ok(Some(applied.requested_intent().clone()));
         }
         Ok(self.node()?.map(|record| record.intent.clone()))
     }
 
     /// Applies an intent in one pass. It must have no members of unlisted networks.
-    fn apply_part(&self, wanted: NodeIntent) -> Result<NodeReport> {
+    fn apply_batch(&self, wanted: NodeIntent) -> Result<NodeReport> {
         if wanted.networks.iter().any(|network| network.ingress || !network.internal) {
             let needs_ipv6 = |network: &OverlayIntent| network.ingress && network.ipv6_subnet.is_some();
             self.networks.gateway_bridge(sysctl::has_ipv6() && wanted.networks.iter().any(needs_ipv6))?;
         }
-        self.cutter.spare(&wanted);
-        let whole = self.whole_since(&wanted);
-        let lock = self.paths.hold()?;
+        self.cutter.wait_for_conflicting_flush(&wanted);
+        let whole = self.verify_unchanged(&wanted);
+        let lock = self.paths.acquire_lock()?;
         let before = self.node()?;
-        let applied = self.applied().take().filter(|applied| applied.file.is_at(&self.paths.node()));
+        let applied = self.applied().take().filter(|applied| applied.file.matches_file(&self.paths.node()));
         let is_first = applied.is_none();
-        let (mut turn, asked) = self.begin(wanted, before.as_deref())?;
-        let is_fresh = |applied: &Applied| applied.record != turn.record && applied.looked.elapsed() < TRUST;
+        let (mut turn, asked) = self.start_pass(wanted, before.as_deref())?;
+        let is_fresh =
+            |applied: &Applied| applied.record != turn.record && applied.looked.elapsed() < FULL_SCAN_INTERVAL;
         let trusted = applied.filter(|applied| whole.is_some() || is_fresh(applied));
-        let applied = match trusted.map(|applied| self.go_on(applied, whole, &mut turn)).transpose() {
+        let applied = match trusted.map(|applied| self.reconcile_incrementally(applied, whole, &mut turn)).transpose() {
             Ok(Some(applied)) => applied,
             outcome => {
                 if let Err(failure) = outcome {
                     tracing::debug!(%failure, "kernel state differs from the cache; running a full scan");
                 }
                 let is_unknown = is_first || before.as_ref() != Some(&turn.record);
-                self.begin_anew(is_unknown, &mut turn)?
+                self.reconcile_from_scratch(is_unknown, &mut turn)?
             }
         };
-        let Turn { state, record, mut linux, report, stale } = turn;
+        let ReconcilePass { state, record, mut linux, report, stale } = turn;
         let bridges = plan::bridges_in_use(&state);
-        let outdated =
-            before.as_deref().map(|before| neighbours::outdated(&state, before, &record)).unwrap_or_default();
-        self.leave_brief(&record, &state);
+        let outdated = before
+            .as_deref()
+            .map(|before| neighbours::stale_vip_neighbours(&state, before, &record))
+            .unwrap_or_default();
+        self.write_node_summary(&record, &state);
         *self.applied() = Some(Applied { state, record, asked, ..applied });
         drop(lock);
-        neighbours::forget(&self.paths, &outdated);
+        neighbours::flush_stale(&self.paths, &outdated);
         if let Some(stale) = stale {
-            self.cutter.forget(stale, &self.paths, &mut linux);
+            self.cutter.flush(stale, &self.paths, &mut linux);
         }
-        firewalld::let_through(&bridges);
-        Ok(NodeReport { messages: linux.sent(), ..report })
+        firewalld::trust_bridges(&bridges);
+        Ok(NodeReport { messages: linux.messages_sent(), ..report })
     }
 
     /// Starts a pass with the valid, supported part of `wanted`. Also returns `wanted` if anything was left out.
-    fn begin(&self, wanted: NodeIntent, before: Option<&NodeRecord>) -> Result<(Turn, Option<NodeIntent>)> {
+    fn start_pass(
+        &self,
+        wanted: NodeIntent,
+        before: Option<&NodeRecord>,
+    ) -> Result<(ReconcilePass, Option<NodeIntent>)> {
         let (state, mut linux) = (self.state_without_node()?, Linux::new(&self.paths));
         let known = before.map(|record| &record.intent);
-        let (sealable, unsealable) = without_unsealable(&wanted, known, &mut linux);
+        let (sealable, unsealable) = without_unsupported_encryption(&wanted, known, &mut linux);
         let possible = sealable.as_ref().unwrap_or(&wanted);
         let (sound, mut failures, left_out) = match possible.validate_since(known) {
             Ok(()) => (sealable, Vec::new(), Vec::new()),
             Err(_) => {
-                let (mut sound, failures) = failure_domains::without_contradictions(possible, known);
-                let left_out = failure_domains::leave_out_misfits(&mut sound, known);
+                let (mut sound, failures) = failure_domains::without_conflicting_networks(possible, known);
+                let left_out = failure_domains::remove_invalid_members(&mut sound, known);
                 sound.validate()?;
                 (Some(sound), failures, left_out)
             }
@@ -214,56 +222,63 @@ impl Net {
             Some(sound) => (sound, Some(wanted)),
             None => (wanted, None),
         };
-        let record = Arc::new(self.node_record(&state, before, intent, &mut linux)?);
+        let record = Arc::new(self.build_node_record(&state, before, intent, &mut linux)?);
         let state = State { node: Some(Arc::clone(&record)), ..state };
-        let report = NodeReport { displaced: plan::displaced(&state), failures, left_out, ..NodeReport::default() };
-        Ok((Turn { state, record, linux, report, stale: None }, asked))
+        let report =
+            NodeReport { displaced: plan::displaced_mesh_ports(&state), failures, left_out, ..NodeReport::default() };
+        Ok((ReconcilePass { state, record, linux, report, stale: None }, asked))
     }
 
     /// Applies the changes since `applied`. If the intent is unchanged, `whole` is when a full scan that confirmed it
     /// started. An error means that the kernel differs from the cached state.
-    fn go_on(&self, mut applied: Applied, whole: Option<Instant>, turn: &mut Turn) -> Result<Applied> {
+    fn reconcile_incrementally(
+        &self,
+        mut applied: Applied,
+        whole: Option<Instant>,
+        turn: &mut ReconcilePass,
+    ) -> Result<Applied> {
         let (path, record) = (self.paths.node(), Arc::clone(&turn.record));
-        let excerpt = Excerpt::of(&applied.state, &turn.state);
+        let excerpt = PartialPlan::between(&applied.state, &turn.state);
         // When idle, files are rewritten in full: shims of an earlier release cannot read delta files.
         match &excerpt {
             Some(excerpt) if whole.is_none() && (excerpt.changes.others.is_empty() || turn.state.has_no_old_shim()) => {
                 let length = record.intent.endpoints.len() + record.intent.services.len();
-                applied.file.amend(&path, &record, length, excerpt.changes.clone())?;
+                applied.file.write_changes(&path, &record, length, excerpt.changes.clone())?;
             }
-            _ if applied.file.is_whole() && applied.record == record => {}
+            _ if applied.file.has_no_delta() && applied.record == record => {}
             _ => applied.file = RecordFile::store(&path, &record)?,
         }
         let excerpt = excerpt.filter(|_| applied.known.unsettled.is_empty());
         let excerpt = excerpt.and_then(|excerpt| Some((excerpt.operations()?, excerpt)));
         let excerpt = match excerpt {
             Some((ops, excerpt)) => {
-                amend(&mut applied.known, ops, &excerpt, turn)?;
+                apply_partial_ops(&mut applied.known, ops, &excerpt, turn)?;
                 Some(excerpt)
             }
             None => {
-                applied.known = self.change(&mut applied, turn)?;
+                applied.known = self.apply_plan_diff(&mut applied, turn)?;
                 None
             }
         };
         match (whole, excerpt) {
             (Some(looked), _) => {
-                neighbours::make_room();
-                self.let_through(&turn.state, &mut turn.linux);
+                neighbours::raise_table_limits();
+                self.allow_bridge_forwarding(&turn.state, &mut turn.linux);
                 applied.names.write(&self.paths, &turn.state, None)?;
                 applied.looked = looked;
             }
-            (None, Some(excerpt)) => applied.names.amend(&self.paths, &record, &excerpt)?,
+            (None, Some(excerpt)) => applied.names.write_partial(&self.paths, &record, &excerpt)?,
             (None, None) => applied.names.write(&self.paths, &turn.state, Some(&applied.record))?,
         }
         Ok(applied)
     }
 
     /// Reconciles with a full scan, ignoring the cached state.
-    fn begin_anew(&self, is_unknown: bool, turn: &mut Turn) -> Result<Applied> {
+    fn reconcile_from_scratch(&self, is_unknown: bool, turn: &mut ReconcilePass) -> Result<Applied> {
         let file = RecordFile::store(&self.paths.node(), &turn.record)?;
-        let known = self.repair(&turn.state, is_unknown, self.vigil().listen(), &mut turn.linux, &mut turn.report)?;
-        let mut names = Names::default();
+        let known =
+            self.repair(&turn.state, is_unknown, self.change_tracker().listen(), &mut turn.linux, &mut turn.report)?;
+        let mut names = OverlayDnsFiles::default();
         names.write(&self.paths, &turn.state, None)?;
         let (state, record) = (turn.state.clone(), Arc::clone(&turn.record));
         Ok(Applied { state, record, asked: None, file, names, known, looked: Instant::now() })
@@ -272,31 +287,36 @@ impl Net {
     /// If the intent is unchanged, scans the kernel, and returns the scan's start time if everything that was applied
     /// is intact. Runs without the lock, so that containers starting or stopping do not wait; if one changes something
     /// meanwhile, the scan is repeated.
-    fn whole_since(&self, wanted: &NodeIntent) -> Option<Instant> {
-        let is_wanted = |applied: &&Applied| applied.wanted() == wanted;
+    fn verify_unchanged(&self, wanted: &NodeIntent) -> Option<Instant> {
+        let is_wanted = |applied: &&Applied| applied.requested_intent() == wanted;
         let of_applied = |applied: &Applied| (applied.record.clone(), applied.known.unsettled.clone());
         let (record, unsettled) = self.applied().as_ref().filter(is_wanted).map(of_applied)?;
         let began = Instant::now();
         let state = State { node: Some(record), ..self.state_without_node().ok()? };
-        let (_, ops) = self.look(&state, self.vigil().listen(), &mut Linux::new(&self.paths)).ok()?;
-        ops.iter().all(|op| unsettled.contains(&op.place())).then_some(began)
+        let (_, ops) = self.scan_and_diff(&state, self.change_tracker().listen(), &mut Linux::new(&self.paths)).ok()?;
+        ops.iter().all(|op| unsettled.contains(&op.namespace())).then_some(began)
     }
 
     /// Returns the plan and the operations needed to reach it. Changes nothing, except that `vigil` assigns NSIDs.
-    pub(crate) fn look(&self, state: &State, vigil: &mut Vigil, linux: &mut Linux) -> Result<(Plan, Vec<Op>)> {
-        let (desired, mut scope) = self.desired(state, linux)?;
-        let round = vigil.begin(&self.paths, &desired);
-        let rest = round.rest(&desired, &mut scope);
+    pub(crate) fn scan_and_diff(
+        &self,
+        state: &State,
+        vigil: &mut ChangeTracker,
+        linux: &mut Linux,
+    ) -> Result<(Plan, Vec<Op>)> {
+        let (desired, mut scope) = self.desired_plan(state, linux)?;
+        let round = vigil.start_scan(&self.paths, &desired);
+        let rest = round.remaining_plan(&desired, &mut scope);
         let mut observed = observe::observe(linux, &scope, &rest, Plan::default())?;
-        round.pair_up(&mut observed, &rest);
-        leave_routes(&mut observed, &rest);
+        round.fill_in_veth_peers(&mut observed, &rest);
+        preserve_container_routes(&mut observed, &rest);
         // First: other routes may lead over those to subnets.
         let mut ops = Vec::new();
         for (place, space) in observed.places.iter().filter(|(place, _)| !is_sandbox(place)) {
             ops.extend(implicit_state::restore(linux, place, space, &desired)?);
         }
         ops.extend(diff::diff(&observed, &rest));
-        vigil.end(round, &desired, &ops);
+        vigil.finish_scan(round, &desired, &ops);
         Ok((desired, ops))
     }
 
@@ -306,107 +326,117 @@ impl Net {
         &self,
         state: &State,
         is_unknown: bool,
-        vigil: &mut Vigil,
+        vigil: &mut ChangeTracker,
         linux: &mut Linux,
         report: &mut NodeReport,
-    ) -> Result<Known> {
-        neighbours::make_room();
+    ) -> Result<KernelCache> {
+        neighbours::raise_table_limits();
         self.remove_dead_namespaces(linux)?;
-        let (plan, ops) = self.look(state, vigil, linux)?;
+        let (plan, ops) = self.scan_and_diff(state, vigil, linux)?;
         let parts = Parts::new(state.node.as_ref().map(|node| &node.intent), &plan);
-        let failed = apply::up_in_parts(linux, &ops, |op| parts.of(op));
-        let unsettled = failed.keys().flat_map(|part| parts.places(part, &ops)).collect();
-        report.failures.extend(failed.into_iter().map(|(part, error)| failure(part, error)));
+        let failed = apply::execute_by_failure_domain(linux, &ops, |op| parts.part_of_op(op));
+        let unsettled = failed.keys().flat_map(|part| parts.namespaces_of_part(part, &ops)).collect();
+        report.failures.extend(failed.into_iter().map(|(part, error)| node_failure(part, error)));
         report.operations = ops.len();
         // Delete synchronously: other processes than the agent repair too, and would otherwise cut connections to
         // backends that it has added meanwhile.
-        Stale::new(state, None, |place| is_unknown || has_new_rules(&ops, place)).with_all_senders().forget(linux);
-        if has_new_rules(&ops, &Place::Host) {
-            forget_overlooked(state, linux);
+        StaleConnections::new(state, None, |place| is_unknown || has_new_rules(&ops, place))
+            .with_all_udp_flows()
+            .flush(linux);
+        if has_new_rules(&ops, &NetnsId::Host) {
+            flush_after_rules_lost(state, linux);
         }
-        self.let_through(state, linux);
-        Ok(Known::new(plan, unsettled))
+        self.allow_bridge_forwarding(state, linux);
+        Ok(KernelCache::new(plan, unsettled))
     }
 
     /// Applies the difference from the cached state. An error means that the kernel differs from it. Failures in
     /// namespaces that were just observed would only recur, and go into the report.
-    fn change(&self, applied: &mut Applied, turn: &mut Turn) -> Result<Known> {
-        let Turn { state, record, linux, report, stale } = turn;
-        let Known { plan, unsettled, .. } = std::mem::take(&mut applied.known);
-        let plan = plan.map_or_else(|| self.desired(&applied.state, linux).map(|(plan, _)| plan), Ok)?;
+    fn apply_plan_diff(&self, applied: &mut Applied, turn: &mut ReconcilePass) -> Result<KernelCache> {
+        let ReconcilePass { state, record, linux, report, stale } = turn;
+        let KernelCache { plan, unsettled, .. } = std::mem::take(&mut applied.known);
+        let plan = plan.map_or_else(|| self.desired_plan(&applied.state, linux).map(|(plan, _)| plan), Ok)?;
         let lost = applied.record.intent.lost_endpoints(&record.intent).filter(|lost| lost.service.is_some());
-        let losing: BTreeSet<Place> =
-            lost.filter_map(|lost| record.overlay(&lost.network)).map(plan::balancer_place).collect();
-        let is_unsettled = |(place, _): &(Place, Space)| unsettled.contains(place);
+        let losing: BTreeSet<NetnsId> =
+            lost.filter_map(|lost| record.overlay(&lost.network)).map(plan::balancer_namespace).collect();
+        let is_unsettled = |(place, _): &(NetnsId, NetnsState)| unsettled.contains(place);
         let (planned, known): (BTreeMap<_, _>, BTreeMap<_, _>) = plan.places.into_iter().partition(is_unsettled);
         let known = Plan { places: known };
-        let (desired, mut scope) = self.desired(state, linux)?;
+        let (desired, mut scope) = self.desired_plan(state, linux)?;
         scope.retain(|place, _| unsettled.contains(place) || known.places.get(place) != desired.places.get(place));
-        let is_touched = |(place, _): &(Place, Space)| scope.contains_key(place);
+        let is_touched = |(place, _): &(NetnsId, NetnsState)| scope.contains_key(place);
         let (touched, mut places): (BTreeMap<_, _>, BTreeMap<_, _>) = desired.places.into_iter().partition(is_touched);
         let touched = Plan { places: touched };
         let mut observed = observe::observe(linux, &scope, &touched, known)?;
-        observed.places.iter_mut().for_each(|(place, space)| observe::keep_pairs(planned.get(place), space));
-        leave_routes(&mut observed, &touched);
+        observed.places.iter_mut().for_each(|(place, space)| observe::keep_known_veth_peers(planned.get(place), space));
+        preserve_container_routes(&mut observed, &touched);
         let ops = diff::diff(&observed, &touched);
         let parts = Parts::new(state.node.as_ref().map(|node| &node.intent), &touched);
-        let mut failed = apply::up_in_parts(linux, &ops, |op| parts.of(op));
+        let mut failed = apply::execute_by_failure_domain(linux, &ops, |op| parts.part_of_op(op));
         // A backend that has drained goes without a change of rules. Where those come late, what was lost is not known any more.
-        let loses = |place: &Place| {
-            losing.contains(place) || has_new_rules(&ops, place) && (*place == Place::Host || unsettled.contains(place))
+        let loses = |place: &NetnsId| {
+            losing.contains(place)
+                || has_new_rules(&ops, place) && (*place == NetnsId::Host || unsettled.contains(place))
         };
-        let mut misleading = udp_conntrack::misleading(&applied.record.intent, &record.intent);
+        let mut misleading = udp_conntrack::misrouted_namespaces(&applied.record.intent, &record.intent);
         misleading.extend(unsettled.iter().filter(|place| has_new_rules(&ops, place)).cloned());
-        *stale = Some(Stale::new(state, None, loses).with_senders(misleading));
-        let failing: Vec<BTreeSet<Place>> = failed.keys().map(|part| parts.places(part, &ops)).collect();
+        *stale = Some(StaleConnections::new(state, None, loses).with_udp_flows(misleading));
+        let failing: Vec<BTreeSet<NetnsId>> = failed.keys().map(|part| parts.namespaces_of_part(part, &ops)).collect();
         if failing.iter().any(|places| places.is_disjoint(&unsettled))
             && let Some((_, error)) = failed.pop_first()
         {
             return Err(error);
         }
-        report.failures.extend(failed.into_iter().map(|(part, error)| failure(part, error)));
+        report.failures.extend(failed.into_iter().map(|(part, error)| node_failure(part, error)));
         report.operations = ops.len();
-        if scope.contains_key(&Place::Host) {
-            self.let_through(state, linux);
+        if scope.contains_key(&NetnsId::Host) {
+            self.allow_bridge_forwarding(state, linux);
         }
         places.extend(touched.places);
-        Ok(Known::new(Plan { places }, failing.into_iter().flatten().collect()))
+        Ok(KernelCache::new(Plan { places }, failing.into_iter().flatten().collect()))
     }
 
     /// Updates the balancers for a `state` in which a container's ports changed: they skip the tasks that the host
     /// forwards to directly. The caller holds the lock. Failures are left to the next scan.
-    pub(crate) fn follow_containers(&self, state: State, linux: &mut Linux) {
+    pub(crate) fn sync_balancers_with_containers(&self, state: State, linux: &mut Linux) {
         let mut applied = self.applied();
         let is_it =
             |applied: &&mut Applied| applied.known.unsettled.is_empty() && state.node.as_ref() == Some(&applied.record);
         let Some(applied) = applied.as_mut().filter(is_it) else { return };
-        let Some(mut ops) = Excerpt::of(&applied.state, &state).and_then(|excerpt| excerpt.operations()) else {
+        let Some(mut ops) = PartialPlan::between(&applied.state, &state).and_then(|excerpt| excerpt.operations())
+        else {
             return;
         };
-        applied.known.amend(&mut ops);
+        applied.known.apply_partial_ops(&mut ops);
         applied.state = state;
-        if let Err(failure) = apply::up(linux, &ops) {
+        if let Err(failure) = apply::execute_until_error(linux, &ops) {
             tracing::debug!(%failure, "cannot update the balancers incrementally");
         }
     }
 
     /// Publishes the status of the swarm's networks to other processes, by id: why one could not be created, or `None`
     /// if it can be joined.
-    pub fn note_outcomes(&self, outcomes: &BTreeMap<String, Option<String>>) {
+    pub fn store_network_outcomes(&self, outcomes: &BTreeMap<String, Option<String>>) {
         let path = self.paths.outcomes();
         // No file is better than an outdated one.
-        if outcomes.is_empty() || files::store_news(&path, outcomes).is_err() {
+        if outcomes.is_empty() || files::store_if_changed(&path, outcomes).is_err() {
             std::fs::remove_file(path).ok();
         }
     }
 
-    /// The last value given to [`Net::note_outcomes`]. An agent of an earlier release writes none.
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `store_network_outcomes`")]
+    pub fn note_outcomes(&self, outcomes: &BTreeMap<String, Option<String>>) {
+        self.store_network_outcomes(outcomes)
+    }
+
+    /// The last value given to [`Net::store_network_outcomes`]. An agent of an earlier release writes none.
     pub fn outcomes(&self) -> Option<BTreeMap<String, Option<String>>> {
         skep_common::files::load(&self.paths.outcomes()).ok().flatten()
     }
 
     /// Whether this process is an agent, which runs a full scan every few seconds.
-    pub(crate) fn is_looked_after(&self) -> bool {
+    pub(crate) fn is_agent(&self) -> bool {
         self.applied().is_some()
     }
 
@@ -414,20 +444,21 @@ impl Net {
         self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn vigil(&self) -> MutexGuard<'_, Vigil> {
+    pub(crate) fn change_tracker(&self) -> MutexGuard<'_, ChangeTracker> {
         self.vigil.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Stops sending routing mesh clients to this node's own tasks, which are all about to stop. If this fails, the
     /// only cost is that the host's rules are planned in full for each task that stops while serving.
-    pub fn pass_over_own_tasks(&self) {
-        let Ok(Some(mut intent)) = self.wanted_last() else { return };
-        let on_mesh = intent.networks.iter().filter(|it| it.ingress).flat_map(|mesh| intent.endpoints.on(&mesh.id));
+    pub fn drain_local_tasks(&self) {
+        let Ok(Some(mut intent)) = self.last_requested_intent() else { return };
+        let on_mesh =
+            intent.networks.iter().filter(|it| it.ingress).flat_map(|mesh| intent.endpoints.on_network(&mesh.id));
         let own =
             on_mesh.filter(|it| it.serving && it.service.is_some() && it.node_address == intent.data_path_address);
         let own: Vec<_> =
             own.map(|it| OverlayEndpoint { serving: false, draining: true, ..OverlayEndpoint::clone(it) }).collect();
-        if own.is_empty() || self.paths.is_held_up() {
+        if own.is_empty() || self.paths.is_lock_stalled() {
             return;
         }
         intent.endpoints.extend(own);
@@ -436,48 +467,54 @@ impl Net {
         }
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `drain_local_tasks`")]
+    pub fn pass_over_own_tasks(&self) {
+        self.drain_local_tasks()
+    }
+
     /// Removes the node's whole overlay data plane (`swarm leave`).
     ///
     /// # Errors
     /// When something could not be removed; the rest is removed all the same.
     pub fn teardown_node(&self) -> Result<()> {
-        outside_of_event_loops(|| self.teardown_node_now())
+        outside_async_runtime(|| self.teardown_node_blocking())
     }
 
-    fn teardown_node_now(&self) -> Result<()> {
-        let _lock = self.paths.hold()?;
-        *self.vigil() = Vigil::default();
+    fn teardown_node_blocking(&self) -> Result<()> {
+        let _lock = self.paths.acquire_lock()?;
+        *self.change_tracker() = ChangeTracker::default();
         let mut state = self.state_without_node()?;
         let mut linux = Linux::new(&self.paths);
         *self.applied() = None;
         self.remove_dead_namespaces(&linux)?;
-        let (_, ops) = self.look(&state, &mut Vigil::default(), &mut linux)?;
-        apply::down(&mut linux, &ops)?;
+        let (_, ops) = self.scan_and_diff(&state, &mut ChangeTracker::default(), &mut linux)?;
+        apply::execute_best_effort(&mut linux, &ops)?;
         // A record that cannot be read keeps no node from leaving.
-        connections::forget_mesh(&State { node: self.node().ok().flatten(), ..state.clone() }, &mut linux);
-        skep_common::files::remove_replaced(&self.paths.brief())?;
+        connections::flush_mesh_connections(&State { node: self.node().ok().flatten(), ..state.clone() }, &mut linux);
+        skep_common::files::remove_replaced(&self.paths.node_summary())?;
         delta_file::remove(&self.paths.node())?;
-        self.note_outcomes(&BTreeMap::new());
-        Names::default().write(&self.paths, &state, None)?;
+        self.store_network_outcomes(&BTreeMap::new());
+        OverlayDnsFiles::default().write(&self.paths, &state, None)?;
         if let Some(bridge) = state.gateway_bridge().filter(|bridge| !state.in_use(bridge)).cloned() {
             state.networks.remove(&bridge.id);
             self.remove_host_link(&state, &plan::bridge_name(&bridge))?;
             self.networks.forget(&bridge.id)?;
         }
-        self.let_through(&state, &mut linux);
+        self.allow_bridge_forwarding(&state, &mut linux);
         Ok(())
     }
 
     /// Everything that belongs to the node as it should be, and where to look for it.
-    fn desired(&self, state: &State, linux: &mut Linux) -> Result<(Plan, Scope)> {
+    fn desired_plan(&self, state: &State, linux: &mut Linux) -> Result<(Plan, Scope)> {
         let (mut desired, mut scope) = (Plan::default(), Scope::new());
-        scope.extend(self.node_namespaces()?.into_iter().map(|name| (Place::Named(name), Reach::Whole)));
+        scope.extend(self.node_namespaces()?.into_iter().map(|name| (NetnsId::Named(name), NetnsScope::Whole)));
         if let Some(bridge) = state.gateway_bridge() {
-            plan::look_at(&mut scope, &Place::Host, &veth("ingress", bridge.id.as_str()));
+            plan::add_link_to_scope(&mut scope, &NetnsId::Host, &veth("ingress", bridge.id.as_str()));
         }
-        let on_disk = |id: &&SandboxId| linux.exists(&Place::Named(sandbox_namespace(id)));
+        let on_disk = |id: &&SandboxId| linux.exists(&NetnsId::Named(sandbox_namespace(id)));
         let present: BTreeSet<SandboxId> = state.sandboxes.keys().filter(on_disk).cloned().collect();
-        plan::node(state, &present, &mut desired, &mut scope)?;
+        plan::plan_node(state, &present, &mut desired, &mut scope)?;
         self.plan_host(state, &mut desired, &mut scope);
         Ok((desired, scope))
     }
@@ -485,7 +522,7 @@ impl Net {
     /// Removes what a reboot leaves of a run root that is on a disk.
     fn remove_dead_namespaces(&self, linux: &Linux) -> Result<()> {
         for name in self.node_namespaces()? {
-            if !linux.exists(&Place::Named(name.clone())) {
+            if !linux.exists(&NetnsId::Named(name.clone())) {
                 netns::remove(&self.paths.namespace(&name))?;
             }
         }
@@ -494,23 +531,33 @@ impl Net {
 
     /// Namespace files that only a node's data plane has.
     fn node_namespaces(&self) -> Result<Vec<String>> {
-        Ok(files::names_in(&self.paths.namespaces())?.into_iter().filter(|name| is_of_node(name)).collect())
+        Ok(files::list_directory(&self.paths.namespaces())?
+            .into_iter()
+            .filter(|name| is_node_namespace(name))
+            .collect())
     }
 }
 
 /// Carries out the operations of an excerpt.
-fn amend(known: &mut Known, mut ops: Vec<Op>, excerpt: &Excerpt, turn: &mut Turn) -> Result<()> {
-    known.amend(&mut ops);
-    apply::up(&mut turn.linux, &ops)?;
-    let is_changed = |place: &Place| *place != Place::Host || excerpt.publishes_udp() && has_new_rules(&ops, place);
-    turn.stale =
-        Some(Stale::new(&turn.state, Some(excerpt.lost_endpoints()), is_changed).with_senders(excerpt.misleading()));
+fn apply_partial_ops(
+    known: &mut KernelCache,
+    mut ops: Vec<Op>,
+    excerpt: &PartialPlan,
+    turn: &mut ReconcilePass,
+) -> Result<()> {
+    known.apply_partial_ops(&mut ops);
+    apply::execute_until_error(&mut turn.linux, &ops)?;
+    let is_changed = |place: &NetnsId| *place != NetnsId::Host || excerpt.publishes_udp() && has_new_rules(&ops, place);
+    turn.stale = Some(
+        StaleConnections::new(&turn.state, Some(excerpt.lost_endpoints()), is_changed)
+            .with_udp_flows(excerpt.misrouted_udp_namespaces()),
+    );
     turn.report.operations = ops.len();
     Ok(())
 }
 
 /// The intent without its new encrypted overlays, if there are any and this kernel lacks IPsec.
-fn without_unsealable(
+fn without_unsupported_encryption(
     wanted: &NodeIntent,
     known: Option<&NodeIntent>,
     linux: &mut Linux,
@@ -520,19 +567,19 @@ fn without_unsealable(
     if !wanted.networks.iter().any(is_new) {
         return (None, Vec::new());
     }
-    let Err(refusal) = linux.try_sealing() else { return (None, Vec::new()) };
+    let Err(refusal) = linux.probe_ipsec() else { return (None, Vec::new()) };
     let mut wanted = wanted.clone();
     let failures = wanted.networks.extract_if(.., |network| is_new(network)).map(|network| {
         let source = std::io::Error::new(refusal.kind(), refusal.to_string());
         NodeFailure { network: Some(network.id), error: Error::EncryptionUnsupported { name: network.name, source } }
     });
     let failures = failures.collect();
-    (Some(wanted.without_strays(None)), failures)
+    (Some(wanted.without_orphans(None)), failures)
 }
 
 /// A container may have rerouted its traffic, through a VPN for example: its default route is restored only if the link
 /// is recreated.
-fn leave_routes(observed: &mut Plan, desired: &Plan) {
+fn preserve_container_routes(observed: &mut Plan, desired: &Plan) {
     for (place, wanted) in &desired.places {
         let Some(space) = observed.places.get_mut(place).filter(|_| is_sandbox(place)) else { continue };
         if wanted.routes.iter().all(|route| space.links.get(&route.link).is_some_and(|link| link.up)) {
@@ -541,7 +588,7 @@ fn leave_routes(observed: &mut Plan, desired: &Plan) {
     }
 }
 
-fn failure(part: Part, error: Error) -> NodeFailure {
+fn node_failure(part: Part, error: Error) -> NodeFailure {
     let network = match part {
         Part::Network(network) => Some(network),
         Part::Leg(..) | Part::Other(_) | Part::Host => None,

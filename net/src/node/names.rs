@@ -2,22 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Excerpt;
+use super::PartialPlan;
 use crate::dns::records::{Answer, RecordFile};
 use crate::error::Result;
 use crate::files::{self, NetPaths};
 use crate::model::ids::NetworkId;
 use crate::model::intent::OverlayIntent;
-use crate::plan::{Residents, dns_records};
+use crate::plan::{EndpointIndex, dns_records};
 use crate::state::delta_file;
-use crate::state::delta_file::Amended;
+use crate::state::delta_file::DeltaWriter;
 use crate::state::{NodeRecord, State};
 
 /// What the files say.
 #[derive(Debug, Default)]
-pub(super) struct Names(BTreeMap<NetworkId, (RecordFile, Amended<String, Answer>)>);
+pub(super) struct OverlayDnsFiles(BTreeMap<NetworkId, (RecordFile, DeltaWriter<String, Answer>)>);
 
-impl Names {
+impl OverlayDnsFiles {
     /// Writes the records of every overlay whose members differ from `before`; of all, if that is `None`.
     ///
     /// # Errors
@@ -25,14 +25,15 @@ impl Names {
     pub(super) fn write(&mut self, paths: &NetPaths, state: &State, before: Option<&NodeRecord>) -> Result<()> {
         let mut earlier = std::mem::take(&mut self.0);
         if let Some(node) = &state.node {
-            let (now, then) = (Residents::new(&node.intent), before.map(|record| Residents::new(&record.intent)));
+            let (now, then) =
+                (EndpointIndex::new(&node.intent), before.map(|record| EndpointIndex::new(&record.intent)));
             for network in &node.intent.networks {
-                let agrees = then.as_ref().is_some_and(|then| now.agree(then, &network.id));
+                let agrees = then.as_ref().is_some_and(|then| now.has_same_members(then, &network.id));
                 let written = match earlier.remove(&network.id).filter(|_| agrees) {
                     Some(written) => written,
                     None => {
-                        let names = of(state, &now, network);
-                        let file = Amended::store(&paths.dns_records(&network.id), &names)?;
+                        let names = overlay_records(state, &now, network);
+                        let file = DeltaWriter::store(&paths.dns_records(&network.id), &names)?;
                         (names, file)
                     }
                 };
@@ -41,7 +42,7 @@ impl Names {
         }
         let known: BTreeSet<&str> = state.networks.keys().chain(self.0.keys()).map(NetworkId::as_str).collect();
         let directory = paths.run_root.join("dns");
-        for name in files::names_in(&directory)? {
+        for name in files::list_directory(&directory)? {
             let network = name.strip_suffix(".json").filter(|network| !network.starts_with('.'));
             if network.is_some_and(|network| !known.contains(network)) {
                 delta_file::remove(&directory.join(&name))?;
@@ -54,25 +55,28 @@ impl Names {
     ///
     /// # Errors
     /// A file cannot be written: all have to be the next time.
-    pub(super) fn amend(&mut self, paths: &NetPaths, whole: &NodeRecord, excerpt: &Excerpt) -> Result<()> {
+    pub(super) fn write_partial(&mut self, paths: &NetPaths, whole: &NodeRecord, excerpt: &PartialPlan) -> Result<()> {
         let Some((before, after)) = excerpt.before.node.as_ref().zip(excerpt.after.node.as_ref()) else {
             return Ok(());
         };
-        let (then, now) = (Residents::new(&before.intent), Residents::new(&after.intent));
+        let (then, now) = (EndpointIndex::new(&before.intent), EndpointIndex::new(&after.intent));
         for network in excerpt.networks.iter().filter_map(|id| whole.overlay(id)) {
             let Some((names, file)) = self.0.get_mut(&network.id) else { continue };
-            let stays = |name: &str| dns_records::is_of(&whole.intent.services, &network.id, name);
-            let changes =
-                names.exchange(&of(&excerpt.before, &then, network), &of(&excerpt.after, &now, network), stays);
-            file.amend(&paths.dns_records(&network.id), names, names.records.len(), changes)?;
+            let stays = |name: &str| dns_records::is_service_name(&whole.intent.services, &network.id, name);
+            let changes = names.replace_records(
+                &overlay_records(&excerpt.before, &then, network),
+                &overlay_records(&excerpt.after, &now, network),
+                stays,
+            );
+            file.write_changes(&paths.dns_records(&network.id), names, names.records.len(), changes)?;
         }
         Ok(())
     }
 }
 
-fn of(state: &State, residents: &Residents<'_>, network: &OverlayIntent) -> RecordFile {
-    let mut names = dns_records::overlay(residents, network, state.ipv6_subnet(network));
+fn overlay_records(state: &State, residents: &EndpointIndex<'_>, network: &OverlayIntent) -> RecordFile {
+    let mut names = dns_records::overlay_records(residents, network, state.ipv6_subnet(network));
     // Containers on an overlay reach the outside through this bridge.
-    names.subnets.extend(state.gateway_bridge().map(dns_records::subnets).unwrap_or_default());
+    names.subnets.extend(state.gateway_bridge().map(dns_records::authoritative_subnets).unwrap_or_default());
     names
 }

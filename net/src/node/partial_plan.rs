@@ -18,14 +18,14 @@ use crate::model::endpoints::Endpoints;
 use crate::model::ids::NetworkId;
 use crate::model::intent::{NodeIntent, OverlayEndpoint, ServiceIntent, ServiceKey};
 use crate::model::op::Op;
-use crate::model::{Place, Plan};
+use crate::model::{NetnsId, Plan};
 use crate::plan;
 use crate::reconcile::diff;
 use crate::state::{NodeRecord, State};
 
 /// The parts of two states that their difference affects.
 #[derive(Debug)]
-pub(crate) struct Excerpt {
+pub(crate) struct PartialPlan {
     pub(crate) before: State,
     pub(crate) after: State,
     /// The overlays on which something differs.
@@ -34,12 +34,14 @@ pub(crate) struct Excerpt {
     pub(super) changes: RecordChanges,
 }
 
-impl Excerpt {
+impl PartialPlan {
     /// The intents must have no members of unlisted networks. `None` unless only containers, endpoints and services
     /// differ.
-    pub(crate) fn of(before: &State, after: &State) -> Option<Self> {
+    pub(crate) fn between(before: &State, after: &State) -> Option<Self> {
         let (old, new) = before.node.as_deref().zip(after.node.as_deref())?;
-        if before.kernel != after.kernel || before.gateway_bridge() != after.gateway_bridge() || !old.has_frame_of(new)
+        if before.kernel != after.kernel
+            || before.gateway_bridge() != after.gateway_bridge()
+            || !old.eq_ignoring_members(new)
         {
             return None;
         }
@@ -47,15 +49,15 @@ impl Excerpt {
         let either = || changed.iter().flat_map(|(old, new)| old.iter().chain(new)).map(|endpoint| &***endpoint);
         let listed: Vec<_> = new.intent.services.since(&old.intent.services).collect();
         let services: BTreeSet<ServiceKey> = either()
-            .chain(of_other_containers(before, after, &new.intent))
+            .chain(changed_container_endpoints(before, after, &new.intent))
             .filter_map(|endpoint| Some((endpoint.network.clone(), endpoint.service.clone()?)))
             .chain(listed.iter().filter_map(|(old, new)| Some(old.or(*new)?.key())))
             .collect();
-        let unchanged = beside(&new.intent, &services, either());
+        let unchanged = unchanged_context_endpoints(&new.intent, &services, either());
         let side = |state: &State, record: &NodeRecord, own: Vec<&Arc<OverlayEndpoint>>| {
             let mut endpoints = unchanged.clone();
             endpoints.extend(own.into_iter().cloned());
-            State { node: Some(Arc::new(with_only(record, &services, endpoints))), ..state.clone() }
+            State { node: Some(Arc::new(restricted_record(record, &services, endpoints))), ..state.clone() }
         };
         let networks = either().map(|endpoint| &endpoint.network).chain(services.iter().map(|(network, _)| network));
         let amendment =
@@ -81,12 +83,12 @@ impl Excerpt {
         // Containers bring the host's rules up to date as they come and go, and leave the balancers as they are.
         let at_host = State { node: self.before.node.clone(), ..self.after.clone() };
         let ops = diff::diff(&self.plan(&self.before, &at_host), &self.plan(&self.after, &self.after));
-        ops.into_iter().map(of_single_services).collect()
+        ops.into_iter().map(to_partial_op).collect()
     }
 
     fn plan(&self, of_overlays: &State, of_host: &State) -> Plan {
-        let mut plan = plan::overlays(of_overlays, &self.networks);
-        let host = plan.space(&Place::Host);
+        let mut plan = plan::plan_overlays(of_overlays, &self.networks);
+        let host = plan.namespace_mut(&NetnsId::Host);
         (host.firewall, host.firewall_ipv6) = (plan::host_firewall(of_host), plan::host_firewall_ipv6(of_host));
         plan
     }
@@ -105,14 +107,14 @@ impl Excerpt {
     }
 
     /// The namespaces in which UDP flows may be misrouted afterwards.
-    pub(super) fn misleading(&self) -> BTreeSet<Place> {
+    pub(super) fn misrouted_udp_namespaces(&self) -> BTreeSet<NetnsId> {
         let both = self.before.node.iter().zip(&self.after.node);
-        both.flat_map(|(before, after)| udp_conntrack::misleading(&before.intent, &after.intent)).collect()
+        both.flat_map(|(before, after)| udp_conntrack::misrouted_namespaces(&before.intent, &after.intent)).collect()
     }
 }
 
 /// The endpoints of added, removed or changed containers: whether the host forwards to one directly depends on them.
-fn of_other_containers<'a>(
+fn changed_container_endpoints<'a>(
     before: &'a State,
     after: &'a State,
     intent: &'a NodeIntent,
@@ -129,7 +131,7 @@ fn of_other_containers<'a>(
 
 /// The unchanged endpoints that belong in the excerpt: the other tasks of these services, and one remaining endpoint of
 /// each affected remote node, because a node's frames are accepted as long as it has any.
-fn beside<'a>(
+fn unchanged_context_endpoints<'a>(
     intent: &NodeIntent,
     services: &BTreeSet<ServiceKey>,
     changed: impl Iterator<Item = &'a OverlayEndpoint>,
@@ -138,13 +140,13 @@ fn beside<'a>(
         changed.map(|endpoint| (endpoint.key(), endpoint.node_address)).unzip();
     nodes.remove(&intent.data_path_address);
     let stays = |endpoint: &&Arc<OverlayEndpoint>| !keys.contains(&endpoint.key());
-    let tasks = services.iter().flat_map(|(network, service)| intent.endpoints.of(network, Some(service)));
+    let tasks = services.iter().flat_map(|(network, service)| intent.endpoints.for_service(network, Some(service)));
     let mut kept: Endpoints = tasks.filter(stays).cloned().collect();
     for task in kept.iter() {
         nodes.remove(&task.node_address);
     }
     // Nearly every node has a balancer, and those are few.
-    let balancers = intent.networks.iter().flat_map(|network| intent.endpoints.of(&network.id, None));
+    let balancers = intent.networks.iter().flat_map(|network| intent.endpoints.for_service(&network.id, None));
     for endpoint in balancers.chain(intent.endpoints.iter()) {
         if nodes.is_empty() {
             break;
@@ -158,18 +160,18 @@ fn beside<'a>(
 }
 
 /// The record with these services and endpoints alone.
-fn with_only(record: &NodeRecord, services: &BTreeSet<ServiceKey>, endpoints: Endpoints) -> NodeRecord {
+fn restricted_record(record: &NodeRecord, services: &BTreeSet<ServiceKey>, endpoints: Endpoints) -> NodeRecord {
     let services = services.iter().filter_map(|key| record.intent.services.get(key));
-    let intent = NodeIntent { services: services.cloned().collect(), endpoints, ..record.intent.frame() };
+    let intent = NodeIntent { services: services.cloned().collect(), endpoints, ..record.intent.without_members() };
     let marks = intent.services.iter().filter_map(|service| record.mark_entry(service)).collect();
     NodeRecord { intent, marks, mesh_entries: record.mesh_entries.clone(), ..*record }
 }
 
 /// Converts an operation for use among all other services; `None` if it would affect them.
-fn of_single_services(op: Op) -> Option<Op> {
+fn to_partial_op(op: Op) -> Option<Op> {
     match op {
         Op::SetFirewall { place, ruleset, before } => {
-            let before = before.filter(|before| before.has_frame_of(&ruleset))?;
+            let before = before.filter(|before| before.has_same_structure(&ruleset))?;
             Some(Op::AmendFirewall { place, before, ruleset, digest: None })
         }
         Op::AddAddress { .. }

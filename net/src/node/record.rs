@@ -11,25 +11,25 @@ use crate::kernel::ipvs;
 use crate::kernel::netlink::route;
 use crate::model::intent::{EndpointKey, NodeIntent, OverlayEndpoint, ServiceIntent, ServiceKey};
 use crate::model::results::Backend;
-use crate::model::{Family, Place};
+use crate::model::{Family, NetnsId};
 use crate::model::{ipam, names};
 use crate::net::Net;
 use crate::reconcile::linux::Linux;
 use crate::state::delta_file;
-use crate::state::delta_file::{Amended, Changes, Stamp};
+use crate::state::delta_file::{Changes, DeltaWriter, FileStamp};
 use crate::state::{self, NodeRecord, State};
 
 /// MTU taken for the underlay when no link holds the data-path address, in octets.
-const USUAL_MTU: u32 = 1500;
+const DEFAULT_UNDERLAY_MTU: u32 = 1500;
 
 /// A service with its mark.
-type Marked = (Arc<ServiceIntent>, u32);
+type MarkedService = (Arc<ServiceIntent>, u32);
 
 /// The record's file, whose endpoints and services are amended.
-pub(super) type RecordFile = Amended<EndpointKey, Arc<OverlayEndpoint>, ServiceKey, Marked>;
+pub(super) type RecordFile = DeltaWriter<EndpointKey, Arc<OverlayEndpoint>, ServiceKey, MarkedService>;
 
 /// What has changed of them.
-pub(super) type RecordChanges = Changes<EndpointKey, Arc<OverlayEndpoint>, ServiceKey, Marked>;
+pub(super) type RecordChanges = Changes<EndpointKey, Arc<OverlayEndpoint>, ServiceKey, MarkedService>;
 
 impl Net {
     /// The node's record, without members of unlisted networks; `None` outside of a swarm. The process that wrote it
@@ -39,36 +39,36 @@ impl Net {
     /// It cannot be read.
     pub(crate) fn node(&self) -> Result<Option<Arc<NodeRecord>>> {
         let path = self.paths.node();
-        if let Some(applied) = self.applied().as_ref().filter(|applied| applied.file.is_at(&path)) {
+        if let Some(applied) = self.applied().as_ref().filter(|applied| applied.file.matches_file(&path)) {
             return Ok(Some(Arc::clone(&applied.record)));
         }
-        let Some(stamp) = Stamp::of(&path) else { return Ok(None) };
+        let Some(stamp) = FileStamp::from_path(&path) else { return Ok(None) };
         let Some(mut record) = load::<NodeRecord>(&path)? else { return Ok(None) };
-        amend(&mut record, delta_file::changes(&path, Some(stamp))?);
+        apply_delta(&mut record, delta_file::read_delta(&path, Some(stamp))?);
         Ok(Some(Arc::new(record)))
     }
 
     /// Which load balancer this node uses: the one that was chosen, or else IPVS if the kernel has it.
     pub fn load_balancer(&self) -> Backend {
-        let in_use = self.node_frame().ok().flatten().map(|record| record.backend);
-        self.balancer(in_use)
+        let in_use = self.node_without_members().ok().flatten().map(|record| record.backend);
+        self.select_balancer(in_use)
     }
 
     /// The balancer in use stays unless another is configured: switching drops all connections.
-    fn balancer(&self, in_use: Option<Backend>) -> Backend {
+    fn select_balancer(&self, in_use: Option<Backend>) -> Backend {
         let best = || if ipvs::is_usable() { Backend::Ipvs } else { Backend::Nftables };
         self.chosen_balancer.or(in_use).unwrap_or_else(best)
     }
 
     /// The record for an intent: what was chosen `before` stays.
-    pub(super) fn node_record(
+    pub(super) fn build_node_record(
         &self,
         state: &State,
         before: Option<&NodeRecord>,
         intent: NodeIntent,
         linux: &mut Linux,
     ) -> Result<NodeRecord> {
-        let (mut underlay_mtu, is_local) = underlay(linux, intent.data_path_address)?;
+        let (mut underlay_mtu, is_local) = underlay_link_mtu(linux, intent.data_path_address)?;
         let mut tunnel_address = if is_local { intent.data_path_address } else { Ipv4Addr::UNSPECIFIED };
         // An address that is gone for a moment, while a lease is renewed say, is no reason to make every tunnel anew.
         if let Some(known) = before.filter(|known| !is_local && known.tunnel_address == intent.data_path_address) {
@@ -86,10 +86,10 @@ impl Net {
             inner_address,
             underlay_mtu,
             ingress_gateway_address: match ingress {
-                Some(_) => Some(held.map_or_else(|| mesh_address(state), Ok)?),
+                Some(_) => Some(held.map_or_else(|| allocate_mesh_address(state), Ok)?),
                 None => None,
             },
-            backend: self.balancer(before.map(|record| record.backend)),
+            backend: self.select_balancer(before.map(|record| record.backend)),
             mesh_entries: mesh_entries(&intent),
             intent,
         })
@@ -108,7 +108,7 @@ fn inner_address(intent: &NodeIntent) -> Option<Ipv4Addr> {
 }
 
 /// Takes in what has changed since the record was written.
-fn amend(record: &mut NodeRecord, changes: RecordChanges) {
+fn apply_delta(record: &mut NodeRecord, changes: RecordChanges) {
     let NodeRecord { intent, marks, .. } = record;
     for (key, endpoint) in changes.entries {
         intent.endpoints.remove(&key);
@@ -128,13 +128,13 @@ fn amend(record: &mut NodeRecord, changes: RecordChanges) {
 /// The addresses of all nodes' balancers through which mesh clients arrive.
 fn mesh_entries(intent: &NodeIntent) -> Vec<Ipv4Addr> {
     let Some(ingress) = intent.networks.iter().find(|network| network.ingress) else { return Vec::new() };
-    let others = intent.endpoints.of(&ingress.id, None).filter(|endpoint| endpoint.names.is_empty());
+    let others = intent.endpoints.for_service(&ingress.id, None).filter(|endpoint| endpoint.names.is_empty());
     let all: BTreeSet<Ipv4Addr> = ingress.lb_address.into_iter().chain(others.map(|other| other.address)).collect();
     all.into_iter().collect()
 }
 
 /// The mesh's address on the gateway bridge.
-fn mesh_address(state: &State) -> Result<Ipv4Addr> {
+fn allocate_mesh_address(state: &State) -> Result<Ipv4Addr> {
     let missing = || Error::NetworkNotFound { name: names::GATEWAY_BRIDGE.to_owned() };
     let bridge = state.gateway_bridge().ok_or_else(missing)?;
     let subnet = bridge.subnet.ok_or_else(missing)?;
@@ -144,10 +144,10 @@ fn mesh_address(state: &State) -> Result<Ipv4Addr> {
 
 /// MTU of the link that holds an address, and whether one does. Without one, or on the loopback: the smallest of the
 /// links with a default route, over which its packets will leave.
-pub(crate) fn underlay(linux: &mut Linux, address: Ipv4Addr) -> Result<(u32, bool)> {
-    let failed = |source| Error::Observe { what: "links", place: Place::Host.to_string(), source };
-    let socket = linux.route(&Place::Host)?;
-    let mtu_of = |index| route::link_at(socket, index).ok().flatten().map(|link| link.mtu).filter(|mtu| *mtu > 0);
+pub(crate) fn underlay_link_mtu(linux: &mut Linux, address: Ipv4Addr) -> Result<(u32, bool)> {
+    let failed = |source| Error::Observe { what: "links", place: NetnsId::Host.to_string(), source };
+    let socket = linux.route_socket(&NetnsId::Host)?;
+    let mtu_of = |index| route::link_by_index(socket, index).ok().flatten().map(|link| link.mtu).filter(|mtu| *mtu > 0);
     let addresses = route::addresses(socket, Family::Ipv4).map_err(failed)?;
     let holder = addresses.iter().find(|(_, held)| held.addr() == address).map(|(index, _)| *index);
     if let Some(mtu) = holder.and_then(mtu_of).filter(|mtu| *mtu <= MTU_MAX) {
@@ -155,7 +155,10 @@ pub(crate) fn underlay(linux: &mut Linux, address: Ipv4Addr) -> Result<(u32, boo
     }
     let routes = route::routes(socket, Family::Ipv4).map_err(failed)?;
     let defaults = routes.iter().filter(|route| route.destination.prefix_len() == 0);
-    Ok((defaults.filter_map(|route| mtu_of(route.link)).min().unwrap_or(USUAL_MTU).min(MTU_MAX), holder.is_some()))
+    Ok((
+        defaults.filter_map(|route| mtu_of(route.link)).min().unwrap_or(DEFAULT_UNDERLAY_MTU).min(MTU_MAX),
+        holder.is_some(),
+    ))
 }
 
 /// The largest MTU an Ethernet link can have; the loopback's is larger, in octets.
@@ -173,7 +176,7 @@ mod tests {
         let net = Net::open(NetPaths::new(directory.path().join("root"), directory.path().join("run"))).unwrap();
         let after = |before: Option<&NodeRecord>| {
             let intent = NodeIntent::new("node", Ipv4Addr::new(203, 0, 113, 77));
-            net.node_record(&State::default(), before, intent, &mut Linux::new(net.paths())).unwrap()
+            net.build_node_record(&State::default(), before, intent, &mut Linux::new(net.paths())).unwrap()
         };
         for backend in [Backend::Ipvs, Backend::Nftables] {
             let before = NodeRecord { backend, inner_address: Some(Ipv4Addr::new(10, 0, 0, 1)), ..after(None) };

@@ -14,13 +14,13 @@ use skep_common::files::load;
 use crate::error::Result;
 use crate::files;
 use crate::net::Net;
-use crate::state::delta_file::{Stamp, amendments_of};
+use crate::state::delta_file::{FileStamp, delta_path};
 use crate::state::{NodeRecord, SandboxRecord, State};
 
 #[derive(Serialize, Deserialize)]
-struct Brief {
+struct NodeSummary {
     /// The record's file and its amendments.
-    of: [Option<Stamp>; 2],
+    of: [Option<FileStamp>; 2],
     frame: Arc<NodeRecord>,
     /// The ingress network addresses of local containers that get no clients.
     passed_over: BTreeSet<Ipv4Addr>,
@@ -28,38 +28,38 @@ struct Brief {
 
 impl Net {
     /// Writes the summary of the record that was just stored. The caller holds the lock.
-    pub(super) fn leave_brief(&self, node: &NodeRecord, state: &State) {
-        let legs = state.records().filter_map(|record| node.mesh_leg(record));
+    pub(super) fn write_node_summary(&self, node: &NodeRecord, state: &State) {
+        let legs = state.records().filter_map(|record| node.ingress_endpoint(record));
         let passed_over = legs.filter(|leg| !node.serves(leg)).map(|leg| leg.address.addr()).collect();
-        let brief = Brief { of: self.stamps(), frame: Arc::new(node.frame()), passed_over };
-        if let Err(failure) = files::store_news(&self.paths.brief(), &brief) {
+        let brief = NodeSummary { of: self.node_file_stamps(), frame: Arc::new(node.without_members()), passed_over };
+        if let Err(failure) = files::store_if_changed(&self.paths.node_summary(), &brief) {
             tracing::debug!(%failure, "cannot write the node summary; other processes will read the full record");
         }
     }
 
     /// As [`Self::node`], perhaps without endpoints and services.
-    pub(crate) fn node_frame(&self) -> Result<Option<Arc<NodeRecord>>> {
-        self.brief().map_or_else(|| self.node(), |brief| Ok(Some(brief.frame)))
+    pub(crate) fn node_without_members(&self) -> Result<Option<Arc<NodeRecord>>> {
+        self.read_node_summary().map_or_else(|| self.node(), |brief| Ok(Some(brief.frame)))
     }
 
     /// The record without them, if this container is known to serve none of the mesh's clients.
-    pub(crate) fn frame_around(&self, record: &SandboxRecord) -> Option<Arc<NodeRecord>> {
-        let tells = |brief: &Brief| {
-            brief.frame.mesh_leg(record).is_none_or(|leg| brief.passed_over.contains(&leg.address.addr()))
+    pub(crate) fn node_summary_if_not_serving(&self, record: &SandboxRecord) -> Option<Arc<NodeRecord>> {
+        let tells = |brief: &NodeSummary| {
+            brief.frame.ingress_endpoint(record).is_none_or(|leg| brief.passed_over.contains(&leg.address.addr()))
         };
-        self.brief().filter(tells).map(|brief| brief.frame)
+        self.read_node_summary().filter(tells).map(|brief| brief.frame)
     }
 
     /// `None` in the agent too, which has the full record.
-    fn brief(&self) -> Option<Brief> {
-        if self.is_looked_after() {
+    fn read_node_summary(&self) -> Option<NodeSummary> {
+        if self.is_agent() {
             return None;
         }
-        load::<Brief>(&self.paths.brief()).ok()?.filter(|brief| brief.of == self.stamps())
+        load::<NodeSummary>(&self.paths.node_summary()).ok()?.filter(|brief| brief.of == self.node_file_stamps())
     }
 
-    fn stamps(&self) -> [Option<Stamp>; 2] {
+    fn node_file_stamps(&self) -> [Option<FileStamp>; 2] {
         let path = self.paths.node();
-        [Stamp::of(&path), Stamp::of(&amendments_of(&path))]
+        [FileStamp::from_path(&path), FileStamp::from_path(&delta_path(&path))]
     }
 }

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use skep_common::PortProtocol;
 
 use crate::kernel::nft::conntrack::Connection;
-use crate::model::Place;
+use crate::model::NetnsId;
 use crate::model::intent::{NodeIntent, OverlayIntent, PublishedPort, ServiceIntent};
 use crate::model::results::Endpoint;
 use crate::plan;
@@ -16,10 +16,10 @@ use crate::reconcile::linux::Linux;
 use crate::state::{NodeRecord, State};
 
 /// A port, the one address of the machine at which it is, and whether its senders appear as the balancer.
-type Port = (u16, Option<IpAddr>, bool);
+type UdpPort = (u16, Option<IpAddr>, bool);
 
 /// The ports that a service publishes over UDP.
-fn ports(service: &ServiceIntent) -> impl Iterator<Item = Port> {
+fn udp_ports(service: &ServiceIntent) -> impl Iterator<Item = UdpPort> {
     let over_udp = service.ports.iter().filter(|port| port.protocol == PortProtocol::Udp);
     over_udp.map(|port| (port.published, port.host_ip, port.masquerade))
 }
@@ -27,14 +27,14 @@ fn ports(service: &ServiceIntent) -> impl Iterator<Item = Port> {
 /// Whether an intent has a task for a service's senders.
 fn is_served(intent: &NodeIntent, service: &ServiceIntent) -> bool {
     intent.service(&service.network, &service.id).is_some()
-        && intent.endpoints.of(&service.network, Some(&service.id)).any(|task| task.serving)
+        && intent.endpoints.for_service(&service.network, Some(&service.id)).any(|task| task.serving)
 }
 
 /// The namespaces in which a change may leave UDP flows misrouted. The intents need to contain only the affected
 /// services.
-pub(super) fn misleading(before: &NodeIntent, after: &NodeIntent) -> BTreeSet<Place> {
-    let published = |intent: &NodeIntent, service: &ServiceIntent| -> BTreeSet<Port> {
-        intent.service(&service.network, &service.id).into_iter().flat_map(|service| ports(service)).collect()
+pub(super) fn misrouted_namespaces(before: &NodeIntent, after: &NodeIntent) -> BTreeSet<NetnsId> {
+    let published = |intent: &NodeIntent, service: &ServiceIntent| -> BTreeSet<UdpPort> {
+        intent.service(&service.network, &service.id).into_iter().flat_map(|service| udp_ports(service)).collect()
     };
     let mut places = BTreeSet::new();
     for service in before.services.iter().chain(after.services.iter()) {
@@ -43,62 +43,62 @@ pub(super) fn misleading(before: &NodeIntent, after: &NodeIntent) -> BTreeSet<Pl
         let takes_any = !network.ingress || !has.is_empty();
         let moves = after.service(&service.network, &service.id).is_some_and(|now| now.vip != service.vip);
         if had != has || moves || takes_any && is_served(after, service) && !is_served(before, service) {
-            places.insert(plan::balancer_place(network));
+            places.insert(plan::balancer_namespace(network));
         }
         if !had.is_subset(&has) {
-            places.insert(Place::Host);
+            places.insert(NetnsId::Host);
         }
     }
     places
 }
 
 /// Deletes the misrouted flows in these namespaces.
-pub(super) fn forget(state: &State, node: &NodeRecord, places: &BTreeSet<Place>, linux: &mut Linux) {
+pub(super) fn flush_misrouted(state: &State, node: &NodeRecord, places: &BTreeSet<NetnsId>, linux: &mut Linux) {
     let mesh = [node.ingress_gateway_address.map(IpAddr::from), state.mesh_ipv6_address().map(IpAddr::from)];
     for network in node.intent.networks.iter().filter(|network| network.lb_address.is_some()) {
-        let place = plan::balancer_place(network);
+        let place = plan::balancer_namespace(network);
         if places.contains(&place) {
-            let masked = plan::masked_sources(state, network);
-            linux.forget(&place, |connection| {
+            let masked = plan::masqueraded_sources(state, network);
+            linux.flush_conntrack(&place, |connection| {
                 let is_by_port = mesh.contains(&Some(connection.destination));
                 let is_masked = masked.as_ref().is_none_or(|all| all.iter().any(|it| it.contains(&connection.source)));
                 let has_way = |service: &ServiceIntent| match is_by_port {
-                    true => ports(service).any(|(port, _, masks)| {
+                    true => udp_ports(service).any(|(port, _, masks)| {
                         let appears_so = (masks || is_masked) == (connection.source != connection.answered_to);
                         port == connection.destination_port && appears_so
                     }),
-                    false => service.vip == network.ipv4_of(connection.destination),
+                    false => service.vip == network.canonical_ipv4(connection.destination),
                 };
                 connection.is_udp()
-                    && match connection.is_led_on() {
-                        true => !service_of(&node.intent, network, connection).is_some_and(has_way),
+                    && match connection.is_dnat() {
+                        true => !backend_service(&node.intent, network, connection).is_some_and(has_way),
                         false => !connection.is_answered,
                     }
             });
         }
     }
-    if places.contains(&Place::Host) && node.ingress_gateway_address.is_some() {
-        let published: BTreeSet<Port> = node.intent.services.iter().flat_map(|service| ports(service)).collect();
-        linux.forget(&Place::Host, |connection| {
+    if places.contains(&NetnsId::Host) && node.ingress_gateway_address.is_some() {
+        let published: BTreeSet<UdpPort> = node.intent.services.iter().flat_map(|service| udp_ports(service)).collect();
+        linux.flush_conntrack(&NetnsId::Host, |connection| {
             let any: IpAddr = if connection.destination.is_ipv4() { [0_u8; 4].into() } else { [0_u8; 16].into() };
             let is_open = |masked| {
                 let is_at = |address| published.contains(&(connection.destination_port, address, masked));
                 [None, Some(any), Some(connection.destination)].into_iter().any(is_at)
             };
             connection.is_udp()
-                && connection.is_led_on()
+                && connection.is_dnat()
                 && !is_open(false)
                 && if mesh.contains(&Some(connection.answered_by)) {
                     !is_open(true)
                 } else {
-                    is_near(state, connection)
+                    is_local_ingress(state, connection)
                 }
         });
     }
 }
 
 /// Whether the host forwarded a mesh port's connection directly to a local task.
-fn is_near(state: &State, connection: &Connection) -> bool {
+fn is_local_ingress(state: &State, connection: &Connection) -> bool {
     let is_asked =
         |port: &PublishedPort| port.protocol == PortProtocol::Udp && port.published == connection.destination_port;
     let answers = |leg: &Endpoint| leg.addresses().any(|address| address == connection.answered_by);
@@ -109,11 +109,11 @@ fn is_near(state: &State, connection: &Connection) -> bool {
 }
 
 /// Whose backend a connection leads to.
-fn service_of<'a>(
+fn backend_service<'a>(
     intent: &'a NodeIntent,
     network: &OverlayIntent,
     connection: &Connection,
 ) -> Option<&'a ServiceIntent> {
-    let backend = intent.endpoint(&network.id, network.ipv4_of(connection.answered_by)?)?;
+    let backend = intent.endpoint(&network.id, network.canonical_ipv4(connection.answered_by)?)?;
     intent.service(&network.id, backend.service.as_ref()?).map(AsRef::as_ref)
 }

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 
 use super::sandbox::bridge_name;
 use crate::kernel::nft::source_match;
-use crate::kernel::nft::source_match::Claim;
+use crate::kernel::nft::source_match::SourceField;
 use crate::kernel::nft::{Chain, Data, E, Hook, Key, Map, Rule};
 use crate::kernel::xfrm;
 use crate::model::ids::{MacAddress, NetworkId};
@@ -21,7 +21,7 @@ use crate::model::results::Endpoint;
 use crate::model::ruleset;
 use crate::model::ruleset::Ruleset;
 use crate::model::ruleset::{Value, Verdict, rule};
-use crate::model::{Family, Firewall, Layer, Place, Plan};
+use crate::model::{Family, Firewall, Layer, NetnsId, Plan};
 use crate::model::{ipv6, names};
 use crate::state::{SandboxRecord, State};
 
@@ -41,32 +41,32 @@ const ADDRESSES_IPV6: &str = "addresses-ipv6";
 /// An overlay's chain.
 const OTHERS: &str = "others";
 /// Runs before NAT and before the bridge's MAC learning.
-const BEFORE_ALL: i32 = -300;
+const ANTISPOOF_PRIORITY: i32 = -300;
 
 /// Adds the rules to those namespaces of a plan in which there are bridges of ours.
-pub(crate) fn guard(state: &State, plan: &mut Plan) {
+pub(crate) fn add_antispoof_rules(state: &State, plan: &mut Plan) {
     if !state.kernel.guards_bridges {
         return;
     }
-    if let Some(host) = plan.places.get_mut(&Place::Host) {
-        host.guard = on_host(state);
+    if let Some(host) = plan.places.get_mut(&NetnsId::Host) {
+        host.guard = host_antispoof_table(state);
     }
     for network in state.node.iter().flat_map(|node| &node.intent.networks) {
-        if let Some(space) = plan.places.get_mut(&state.overlay_place(&network.id)) {
-            space.guard = Some(on_overlay(state, network));
+        if let Some(space) = plan.places.get_mut(&state.overlay_namespace(&network.id)) {
+            space.guard = Some(overlay_antispoof_table(state, network));
         }
     }
 }
 
 /// A member of a bridge, with its assigned addresses.
-struct Resident {
+struct BridgeMember {
     /// `None` for the host itself.
     port: Option<String>,
     mac: MacAddress,
     addresses: Vec<IpAddr>,
 }
 
-impl Resident {
+impl BridgeMember {
     /// With the IPv6 address that a link gives itself.
     fn new(port: Option<String>, mac: MacAddress, addresses: impl Iterator<Item = IpAddr>) -> Self {
         let mut addresses: Vec<IpAddr> = addresses.collect();
@@ -77,46 +77,52 @@ impl Resident {
     }
 
     fn addresses(&self, family: Family) -> impl Iterator<Item = Vec<u8>> {
-        self.addresses.iter().filter(move |address| Family::of(**address) == family).map(|it| ruleset::octets(*it))
+        self.addresses
+            .iter()
+            .filter(move |address| Family::from_address(**address) == family)
+            .map(|it| ruleset::octets(*it))
     }
 
     /// The key `port . MAC address`.
-    fn sender(&self) -> Option<Vec<u8>> {
-        Some([ruleset::link_key(self.port.as_ref()?), ruleset::word_of(&self.mac.0)].concat())
+    fn sender_key(&self) -> Option<Vec<u8>> {
+        Some([ruleset::link_key(self.port.as_ref()?), ruleset::pad_to_word(&self.mac.0)].concat())
     }
 }
 
 /// The containers on a network.
-fn legs(state: &State, network: &NetworkId) -> Vec<Resident> {
+fn container_members(state: &State, network: &NetworkId) -> Vec<BridgeMember> {
     let of = |record: &SandboxRecord| {
         let legs = record.sandbox.endpoints.iter().filter(|leg| leg.network == *network && leg.parent.is_none());
         let port = |leg: &Endpoint| names::veth(record.intent.id.as_str(), leg.network.as_str());
-        legs.map(|leg| Resident::new(Some(port(leg)), leg.mac, leg.addresses())).collect::<Vec<_>>()
+        legs.map(|leg| BridgeMember::new(Some(port(leg)), leg.mac, leg.addresses())).collect::<Vec<_>>()
     };
     state.records().flat_map(of).collect()
 }
 
 /// The host's rules; none while its bridges have no members.
-fn on_host(state: &State) -> Option<Firewall> {
+fn host_antispoof_table(state: &State) -> Option<Firewall> {
     let mut residents = Vec::new();
     let mut networks = Map::new(NETWORKS, &[Key::Link], Data::Verdict);
     let (mut chains, mut apart) = (Vec::new(), Vec::new());
     for network in state.bridged() {
         let chain = format!("on-{}", bridge_name(network));
-        let unseen = past_the_rules(state, network);
-        let here = legs(state, &network.id).into_iter().chain(mesh_entry(state, network)).chain(host(network));
+        let unseen = drop_icc_bypass(state, network);
+        let here = container_members(state, &network.id)
+            .into_iter()
+            .chain(mesh_member(state, network))
+            .chain(gateway_member(network));
         for resident in here {
             let port = resident.port.as_deref().map(ruleset::link_key);
             apart.extend(port.clone().filter(|_| unseen.is_some() && network.ipv6.is_some()));
             networks.elements.extend(port.map(|port| (port, Value::Verdict(Verdict::Goto(chain.clone())))));
             residents.push(resident);
         }
-        chains.push(Chain::plain(chain, unseen.into_iter().chain(others_on_bridge(network)).collect()));
+        chains.push(Chain::plain(chain, unseen.into_iter().chain(drop_spoofed_on_bridge(network)).collect()));
     }
     if residents.is_empty() {
         return None;
     }
-    let mut maps = own(&residents);
+    let mut maps = allowed_source_sets(&residents);
     maps.extend([
         networks,
         set(MACS, &[Key::Mac], residents.iter().map(|resident| resident.mac.0.to_vec())),
@@ -127,40 +133,43 @@ fn on_host(state: &State) -> Option<Firewall> {
             residents.iter().flat_map(|resident| resident.addresses(Family::Ipv6)),
         ),
     ]);
-    let by_port = vec![ruleset::load_port(), E::VerdictMap { map: NETWORKS.to_owned() }];
+    let by_port = vec![ruleset::load_incoming_link(), E::VerdictMap { map: NETWORKS.to_owned() }];
     // What is from its sender's own IPv6 address does not get to its network's chain.
     let tagged = (!apart.is_empty()).then(|| {
         maps.push(set(APART, &[Key::Link], apart.into_iter()));
-        rule([source_match::unusual(true), vec![ruleset::load_port(), E::InSet { set: APART.to_owned() }]])
+        rule([
+            source_match::other_ethertypes(true),
+            vec![ruleset::load_incoming_link(), E::InSet { set: APART.to_owned() }],
+        ])
     });
-    chains.push(guarding(None, tagged, &by_port));
+    chains.push(antispoof_chain(None, tagged, &by_port));
     Some(Firewall::new(Ruleset { layer: Layer::Frames, maps, chains }))
 }
 
 /// The bridge itself, which is the network's gateway.
-fn host(network: &NetworkDefinition) -> Option<Resident> {
+fn gateway_member(network: &NetworkDefinition) -> Option<BridgeMember> {
     let ipv6 = network.ipv6.as_ref().and_then(|pool| pool.gateway).map(IpAddr::from);
-    Some(Resident::new(None, network.bridge_mac()?, network.gateway.map(IpAddr::from).into_iter().chain(ipv6)))
+    Some(BridgeMember::new(None, network.bridge_mac()?, network.gateway.map(IpAddr::from).into_iter().chain(ipv6)))
 }
 
 /// The routing mesh's leg on the gateway bridge.
-fn mesh_entry(state: &State, network: &NetworkDefinition) -> Option<Resident> {
+fn mesh_member(state: &State, network: &NetworkDefinition) -> Option<BridgeMember> {
     let address = state.node.as_ref()?.ingress_gateway_address.filter(|_| network.name == names::GATEWAY_BRIDGE)?;
     let addresses = std::iter::once(address.into()).chain(state.mesh_ipv6_address().map(IpAddr::from));
-    Some(Resident::new(Some(names::veth("ingress", network.id.as_str())), names::mac_of(address), addresses))
+    Some(BridgeMember::new(Some(names::veth("ingress", network.id.as_str())), names::mac_of(address), addresses))
 }
 
 /// Where the rules for routed packets keep containers apart, and not the bridge, this drops what those would not see. A bridge on
 /// which the host has no address may lead to its owner's network.
-fn past_the_rules(state: &State, network: &NetworkDefinition) -> Option<Rule> {
-    let is_needed = !network.icc && state.kernel.ipv4.filters_bridged && network.is_hosts_gateway(Family::Ipv4);
-    is_needed.then(|| rule([source_match::unusual(network.ipv6.is_some()), ruleset::discard()]))
+fn drop_icc_bypass(state: &State, network: &NetworkDefinition) -> Option<Rule> {
+    let is_needed = !network.icc && state.kernel.ipv4.filters_bridged && network.host_has_gateway_address(Family::Ipv4);
+    is_needed.then(|| rule([source_match::other_ethertypes(network.ipv6.is_some()), ruleset::discard()]))
 }
 
 /// Drops what is from an address of the network that another has. Those of other networks may be routed.
-fn others_on_bridge(network: &NetworkDefinition) -> Vec<Rule> {
+fn drop_spoofed_on_bridge(network: &NetworkDefinition) -> Vec<Rule> {
     let ipv6 = network.ipv6.as_ref().and_then(|pool| pool.subnet).map(IpNet::from);
-    others(|claim| {
+    drop_spoofed(|claim| {
         let in_set = |set: &str| vec![claim.load(0), E::InSet { set: set.to_owned() }];
         let within = |subnet: IpNet, set| rule([ruleset::address_in(claim.load(0), subnet), in_set(set)]);
         match claim.family() {
@@ -176,9 +185,9 @@ fn others_on_bridge(network: &NetworkDefinition) -> Vec<Rule> {
 }
 
 /// An overlay's rules, which are there with the network.
-fn on_overlay(state: &State, network: &OverlayIntent) -> Firewall {
+fn overlay_antispoof_table(state: &State, network: &OverlayIntent) -> Firewall {
     let ipv6_subnet = state.ipv6_subnet(network);
-    let others = others(|claim| {
+    let others = drop_spoofed(|claim| {
         let subnets = network.subnets().map(|(subnet, _)| subnet);
         match claim.family() {
             Some(Family::Ipv4) => subnets.map(|subnet| ruleset::address_in(claim.load(0), subnet.into())).collect(),
@@ -193,29 +202,33 @@ fn on_overlay(state: &State, network: &OverlayIntent) -> Firewall {
     let has_port = network.lb_address.is_some() && !network.ingress;
     let balancer = has_port.then(|| names::veth("balancer", network.id.as_str()));
     let to_others = vec![E::Verdict(Verdict::Goto(OTHERS.to_owned()))];
-    let mut chains = vec![Chain::plain(OTHERS.to_owned(), others), guarding(balancer, None, &to_others)];
-    chains.extend(network.encrypted.then(seal));
-    Firewall::new(Ruleset { layer: Layer::Frames, maps: own(&legs(state, &network.id)), chains })
+    let mut chains = vec![Chain::plain(OTHERS.to_owned(), others), antispoof_chain(balancer, None, &to_others)];
+    chains.extend(network.encrypted.then(ipsec_mark_chain));
+    Firewall::new(Ruleset {
+        layer: Layer::Frames,
+        maps: allowed_source_sets(&container_members(state, &network.id)),
+        chains,
+    })
 }
 
 /// The VXLAN device looks up its route and IPsec policy by the frame's mark. Marking here keeps traffic encrypted even
 /// if the host's rules are flushed.
-fn seal() -> Chain {
+fn ipsec_mark_chain() -> Chain {
     let mark = rule([ruleset::outgoing_link(names::OVERLAY_VXLAN, true), ruleset::set_mark(xfrm::MARK)]);
     Chain::base("seal", "filter", Hook::Postrouting, 0, vec![mark])
 }
 
 /// Builds the sets of allowed sources.
-fn own(residents: &[Resident]) -> Vec<Map> {
+fn allowed_source_sets(residents: &[BridgeMember]) -> Vec<Map> {
     let with_addresses = |name, key, family| {
-        let keys = residents.iter().filter_map(|resident| Some((resident, resident.sender()?)));
+        let keys = residents.iter().filter_map(|resident| Some((resident, resident.sender_key()?)));
         let keys = keys.flat_map(|(resident, sender)| {
             resident.addresses(family).map(|address| [&sender[..], &address].concat()).collect::<Vec<_>>()
         });
         set(name, &[Key::Link, Key::Mac, key], keys)
     };
     vec![
-        set(SENDERS, &[Key::Link, Key::Mac], residents.iter().filter_map(Resident::sender)),
+        set(SENDERS, &[Key::Link, Key::Mac], residents.iter().filter_map(BridgeMember::sender_key)),
         with_addresses(OWN, Key::Address, Family::Ipv4),
         with_addresses(OWN_IPV6, Key::Ipv6Address, Family::Ipv6),
     ]
@@ -228,35 +241,35 @@ pub(super) fn set(name: &str, key: &[Key], elements: impl Iterator<Item = Vec<u8
 }
 
 fn load_sender() -> Rule {
-    vec![ruleset::load_port(), Claim::Mac.load(4)]
+    vec![ruleset::load_incoming_link(), SourceField::Mac.load(4)]
 }
 
 /// Accepts frames with a legitimate source, unless they match `forbidden`, and passes the rest to `look`. A network's
 /// load balancer may send from any source address.
-fn guarding(balancer: Option<String>, forbidden: Option<Rule>, look: &Rule) -> Chain {
-    let accept_own = |is_made: Rule, claim: Claim| {
+fn antispoof_chain(balancer: Option<String>, forbidden: Option<Rule>, look: &Rule) -> Chain {
+    let accept_own = |is_made: Rule, claim: SourceField| {
         let own = if claim.family() == Some(Family::Ipv6) { OWN_IPV6 } else { OWN };
         rule([is_made, load_sender(), vec![claim.load(6), E::InSet { set: own.to_owned() }], ruleset::accept()])
     };
-    let is_own = |claim: Claim| accept_own(claim.is_made(), claim);
-    let mut rules = vec![rule([ruleset::incoming_link_begins(names::VETH_PREFIX, false), ruleset::accept()])];
+    let is_own = |claim: SourceField| accept_own(claim.match_frames(), claim);
+    let mut rules = vec![rule([ruleset::incoming_link_prefix(names::VETH_PREFIX, false), ruleset::accept()])];
     rules.extend(balancer.map(|port| rule([ruleset::incoming_link(&port, true), ruleset::accept()])));
-    rules.push(accept_own(source_match::plain_ipv4(), Claim::Ipv4));
-    rules.extend(source_match::hidden().chain(forbidden).map(|frame| rule([frame, ruleset::discard()])));
-    rules.extend([Claim::Arp, Claim::Advertisement].map(is_own));
+    rules.push(accept_own(source_match::plain_ipv4(), SourceField::Ipv4));
+    rules.extend(source_match::double_tagged().chain(forbidden).map(|frame| rule([frame, ruleset::discard()])));
+    rules.extend([SourceField::Arp, SourceField::Advertisement].map(is_own));
     // Checked whatever its source, since it advertises another address.
-    rules.push(rule([Claim::Advertisement.is_made(), look.clone()]));
-    rules.extend([is_own(Claim::Ipv6), look.clone()]);
-    Chain::base("guard", "filter", Hook::Prerouting, BEFORE_ALL, rules)
+    rules.push(rule([SourceField::Advertisement.match_frames(), look.clone()]));
+    rules.extend([is_own(SourceField::Ipv6), look.clone()]);
+    Chain::base("guard", "filter", Hook::Prerouting, ANTISPOOF_PRIORITY, rules)
 }
 
 /// Drops frames that claim an address for which `is_taken` matches.
-fn others(is_taken: impl Fn(Claim) -> Vec<Rule>) -> Vec<Rule> {
-    let claims = [Claim::Ipv4, Claim::Arp, Claim::Ipv6, Claim::Advertisement, Claim::Mac];
-    let drop = |claim: Claim| {
+fn drop_spoofed(is_taken: impl Fn(SourceField) -> Vec<Rule>) -> Vec<Rule> {
+    let claims = [SourceField::Ipv4, SourceField::Arp, SourceField::Ipv6, SourceField::Advertisement, SourceField::Mac];
+    let drop = |claim: SourceField| {
         let is_strange = match claim {
-            Claim::Mac => rule([load_sender(), vec![E::NotInSet { set: SENDERS.to_owned() }]]),
-            _ => claim.is_made(),
+            SourceField::Mac => rule([load_sender(), vec![E::NotInSet { set: SENDERS.to_owned() }]]),
+            _ => claim.match_frames(),
         };
         let taken = is_taken(claim).into_iter();
         taken.map(|taken| rule([is_strange.clone(), taken, ruleset::discard()])).collect::<Vec<Rule>>()

@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use skep_common::PortProtocol;
 
-use crate::kernel::nft::{Chain, Data, E, Hook, Key, Map, Rule, TimeOut};
+use crate::kernel::nft::{Chain, Data, E, Hook, IdleTimeout, Key, Map, Rule};
 use crate::model::intent::Balance;
 use crate::model::ipv6;
 use crate::model::names::Digest;
@@ -20,18 +20,18 @@ use crate::model::results::Backend;
 use crate::model::ruleset;
 use crate::model::ruleset::Ruleset;
 use crate::model::ruleset::{Value, Verdict, rule};
-use crate::model::{Family, Firewall, Space};
+use crate::model::{Family, Firewall, NetnsState};
 use crate::plan::{TRANSPORTS, transports_set};
 
 /// The address family in which a table expresses the balanced addresses, which are stored as IPv4.
 #[derive(Debug, Clone, Copy)]
-enum Notation {
+enum AddressMapping {
     Ipv4,
     /// The corresponding IPv6 addresses in this subnet.
     Ipv6(Ipv6Net),
 }
 
-impl Notation {
+impl AddressMapping {
     fn family(self) -> Family {
         match self {
             Self::Ipv4 => Family::Ipv4,
@@ -39,10 +39,10 @@ impl Notation {
         }
     }
 
-    fn of(self, address: Ipv4Addr) -> IpAddr {
+    fn map_address(self, address: Ipv4Addr) -> IpAddr {
         match self {
             Self::Ipv4 => address.into(),
-            Self::Ipv6(subnet) => ipv6::beside(subnet, address).into(),
+            Self::Ipv6(subnet) => ipv6::embed_ipv4(subnet, address).into(),
         }
     }
 
@@ -63,7 +63,7 @@ impl Notation {
 
 /// The load balancing configuration of one namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Balancing {
+pub(crate) struct BalancerConfig {
     /// Those of the network.
     pub(crate) subnets: Vec<Ipv4Net>,
     /// The SNAT source address.
@@ -72,14 +72,14 @@ pub(crate) struct Balancing {
     pub(crate) entry: Option<String>,
     /// The client networks that are SNATed to `own`; `None` means all.
     pub(crate) masked: Option<Vec<IpNet>>,
-    pub(crate) services: Vec<Virtual>,
+    pub(crate) services: Vec<VirtualService>,
     /// Whether this kernel's IPVS delays a client that reuses a source port.
     pub(crate) delays_reuse: bool,
 }
 
 /// A virtual service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Virtual {
+pub(crate) struct VirtualService {
     pub(crate) mark: u32,
     pub(crate) vip: Option<Ipv4Addr>,
     pub(crate) balance: Balance,
@@ -95,7 +95,7 @@ pub(crate) struct Virtual {
 /// A way to balance.
 pub(crate) trait LoadBalancer {
     /// Adds to a namespace what makes it balance.
-    fn arrange(&self, balancing: &Balancing, space: &mut Space);
+    fn arrange(&self, balancing: &BalancerConfig, space: &mut NetnsState);
 }
 
 /// The load balancer for a back end.
@@ -112,15 +112,15 @@ const CHOOSE: &str = "choose";
 
 /// The names of the nftables maps that look up a service.
 #[derive(Clone, Copy)]
-struct Entries {
+struct ServiceMapNames {
     /// From virtual addresses.
     addresses: &'static str,
     /// From published ports.
     ports: &'static str,
 }
 
-const TO_CHAINS: Entries = Entries { addresses: "addresses", ports: "ports" };
-const TO_MARKS: Entries = Entries { addresses: "marked-addresses", ports: "marked-ports" };
+const TO_CHAINS: ServiceMapNames = ServiceMapNames { addresses: "addresses", ports: "ports" };
+const TO_MARKS: ServiceMapNames = ServiceMapNames { addresses: "marked-addresses", ports: "marked-ports" };
 
 /// Marks packets for IPVS, and balances the rest as [`NftablesBalancer`] does: UDP, because IPVS sends a client to the
 /// same backend until that is gone; services with an idle timeout, because IPVS has only a global one; and
@@ -130,24 +130,24 @@ const TO_MARKS: Entries = Entries { addresses: "marked-addresses", ports: "marke
 struct IpvsBalancer;
 
 impl LoadBalancer for IpvsBalancer {
-    fn arrange(&self, balancing: &Balancing, space: &mut Space) {
-        let mark = |service: &Virtual| Value::Octets(service.mark.to_ne_bytes().to_vec());
-        let is_marked = |service: &Virtual| match service.balance {
+    fn arrange(&self, balancing: &BalancerConfig, space: &mut NetnsState) {
+        let mark = |service: &VirtualService| Value::Octets(service.mark.to_ne_bytes().to_vec());
+        let is_marked = |service: &VirtualService| match service.balance {
             _ if service.idle_seconds.is_some() => false,
             Balance::Source => false,
             Balance::RoundRobin => !balancing.delays_reuse,
             Balance::LeastConnections => true,
         };
         // Only a connection's first packet meets the rules of NAT, and it still has its mark then.
-        let mut ruleset = translating(balancing, Notation::Ipv4, Some(ruleset::marked));
-        ruleset.maps.extend(entries(balancing, TO_MARKS, Notation::Ipv4, Data::Mark, mark, is_marked));
+        let mut ruleset = nat_ruleset(balancing, AddressMapping::Ipv4, Some(ruleset::marked));
+        ruleset.maps.extend(service_maps(balancing, TO_MARKS, AddressMapping::Ipv4, Data::Mark, mark, is_marked));
         let set = |map: &str| vec![E::InMap { map: map.to_owned() }, E::SetMark { word: 0 }];
         let mut rules = vec![rule([ruleset::protocol(PortProtocol::Udp), ruleset::accept()])];
-        rules.extend(look_up(balancing, TO_MARKS, Family::Ipv4, set));
+        rules.extend(service_lookup_rules(balancing, TO_MARKS, Family::Ipv4, set));
         ruleset.chains.push(Chain::base("mark", "filter", Hook::Prerouting, -150, rules));
         space.firewall = Some(Firewall::new(ruleset));
         space.services = balancing.services.iter().map(|service| (service.mark, service.backends.clone())).collect();
-        let balance = |service: &Virtual| if is_marked(service) { service.balance } else { Balance::RoundRobin };
+        let balance = |service: &VirtualService| if is_marked(service) { service.balance } else { Balance::RoundRobin };
         space.balances = balancing.services.iter().map(|service| (service.mark, balance(service))).collect();
         // Without `conn_reuse_mode`, a client that reuses a port goes to its previous backend, even a draining one.
         for name in ["conntrack", "conn_reuse_mode", "expire_nodest_conn", "expire_quiescent_template"] {
@@ -160,23 +160,23 @@ impl LoadBalancer for IpvsBalancer {
 struct NftablesBalancer;
 
 impl LoadBalancer for NftablesBalancer {
-    fn arrange(&self, balancing: &Balancing, space: &mut Space) {
-        space.firewall = Some(Firewall::new(translating(balancing, Notation::Ipv4, None)));
+    fn arrange(&self, balancing: &BalancerConfig, space: &mut NetnsState) {
+        space.firewall = Some(Firewall::new(nat_ruleset(balancing, AddressMapping::Ipv4, None)));
     }
 }
 
 /// Balances the corresponding IPv6 addresses, with nftables on every kernel: one implementation is enough.
-pub(crate) fn arrange_ipv6(balancing: &Balancing, subnet: Ipv6Net, space: &mut Space) {
-    space.firewall_ipv6 = Some(Firewall::new(translating(balancing, Notation::Ipv6(subnet), None)));
+pub(crate) fn add_ipv6_balancing(balancing: &BalancerConfig, subnet: Ipv6Net, space: &mut NetnsState) {
+    space.firewall_ipv6 = Some(Firewall::new(nat_ruleset(balancing, AddressMapping::Ipv6(subnet), None)));
 }
 
 /// The rules that choose a backend for each connection not matched by `by_ipvs`, with DNAT and SNAT.
-fn translating(balancing: &Balancing, notation: Notation, by_ipvs: Option<fn() -> Rule>) -> Ruleset {
+fn nat_ruleset(balancing: &BalancerConfig, notation: AddressMapping, by_ipvs: Option<fn() -> Rule>) -> Ruleset {
     let mut maps = vec![transports_set()];
-    let mut chains = enter(balancing, notation, by_ipvs, &mut maps);
+    let mut chains = dnat_chains(balancing, notation, by_ipvs, &mut maps);
     let mut balanced = Vec::from_iter(by_ipvs);
-    balanced.push(ruleset::translated);
-    let leave = leave(balancing, notation, &balanced, &mut maps);
+    balanced.push(ruleset::is_dnat);
+    let leave = snat_rules(balancing, notation, &balanced, &mut maps);
     chains.push(Chain::base("leave", "nat", Hook::Postrouting, 100, leave));
     Ruleset { layer: notation.family().into(), maps, chains }
 }
@@ -186,31 +186,37 @@ fn translating(balancing: &Balancing, notation: Notation, by_ipvs: Option<fn() -
 /// A service's chain only marks the connection with one of its slots, and one map has the backends of all slots. With a map for
 /// each service the kernel would, for each change, look through all maps for a name, and check all chains again
 /// (`nf_tables_newrule` in net/netfilter/nf_tables_api.c: it does so for any rule that looks something up or translates).
-fn enter(balancing: &Balancing, notation: Notation, by_ipvs: Option<fn() -> Rule>, maps: &mut Vec<Map>) -> Vec<Chain> {
+fn dnat_chains(
+    balancing: &BalancerConfig,
+    notation: AddressMapping,
+    by_ipvs: Option<fn() -> Rule>,
+    maps: &mut Vec<Map>,
+) -> Vec<Chain> {
     let family = notation.family();
-    let jump = |service: &Virtual| Value::Verdict(Verdict::Goto(chain_name(service)));
-    let is_served = |service: &Virtual| !serving(service).is_empty();
-    maps.extend(entries(balancing, TO_CHAINS, notation, Data::Verdict, jump, is_served));
+    let jump = |service: &VirtualService| Value::Verdict(Verdict::Goto(chain_name(service)));
+    let is_served = |service: &VirtualService| !serving_backends(service).is_empty();
+    maps.extend(service_maps(balancing, TO_CHAINS, notation, Data::Verdict, jump, is_served));
     let (mut chains, mut slots) = (Vec::new(), Map::new(BACKENDS, &[Key::Mark], notation.data()));
     for service in balancing.services.iter().filter(|service| is_served(service)) {
         let by_source = service.balance == Balance::Source;
-        let backends = if by_source { places(&serving(service)) } else { serving(service) };
+        let backends =
+            if by_source { rendezvous_buckets(&serving_backends(service)) } else { serving_backends(service) };
         let (offset, modulus) = (service.mark * SLOTS, u32::try_from(backends.len()).unwrap_or(SLOTS).min(SLOTS));
         for (slot, backend) in (0..modulus).zip(&backends) {
-            let backend = Value::Octets(ruleset::octets(notation.of(*backend)));
+            let backend = Value::Octets(ruleset::octets(notation.map_address(*backend)));
             slots.elements.push(((offset + slot).to_ne_bytes().to_vec(), backend));
         }
         let choose = match by_source {
             true => vec![ruleset::load_source(family), E::Hash { words: ruleset::words(family), modulus, offset }],
             false => vec![E::NumberGenerator { modulus, offset }],
         };
-        let mut rules = time_outs(service);
+        let mut rules = idle_timeout_rules(service);
         rules.push(rule([choose, vec![E::SetConnectionMark { word: 0 }]]));
         chains.push(Chain::plain(chain_name(service), rules));
     }
     maps.push(slots);
     let vmap = |map: &str| vec![E::VerdictMap { map: map.to_owned() }];
-    chains.push(Chain::plain(CHOOSE.to_owned(), look_up(balancing, TO_CHAINS, family, vmap)));
+    chains.push(Chain::plain(CHOOSE.to_owned(), service_lookup_rules(balancing, TO_CHAINS, family, vmap)));
     let slot = || vec![ruleset::load_connection_mark()];
     let lead = || vec![E::InMap { map: BACKENDS.to_owned() }, E::Dnat { family, port: false }];
     // A packet may meet the rules from before a change and the map from after it: where its slot is gone, it takes the first.
@@ -223,26 +229,31 @@ fn enter(balancing: &Balancing, notation: Notation, by_ipvs: Option<fn() -> Rule
 }
 
 /// Rules that set a service's conntrack idle timeout. SCTP is omitted, as a kernel may lack conntrack for it.
-fn time_outs(service: &Virtual) -> Vec<Rule> {
-    let of = |seconds| [PortProtocol::Tcp, PortProtocol::Udp].map(|protocol| TimeOut { protocol, seconds });
+fn idle_timeout_rules(service: &VirtualService) -> Vec<Rule> {
+    let of = |seconds| [PortProtocol::Tcp, PortProtocol::Udp].map(|protocol| IdleTimeout { protocol, seconds });
     let all = service.idle_seconds.into_iter().flat_map(of);
     all.map(|time_out| vec![E::SetTimeOut(time_out)]).collect()
 }
 
 /// The postrouting rules that SNAT balanced connections to the balancer's own address.
-fn leave(balancing: &Balancing, notation: Notation, balanced: &[fn() -> Rule], maps: &mut Vec<Map>) -> Vec<Rule> {
+fn snat_rules(
+    balancing: &BalancerConfig,
+    notation: AddressMapping,
+    balanced: &[fn() -> Rule],
+    maps: &mut Vec<Map>,
+) -> Vec<Rule> {
     let subnets: Vec<IpNet> = match notation {
-        Notation::Ipv4 => balancing.subnets.iter().copied().map(IpNet::from).collect(),
-        Notation::Ipv6(subnet) => vec![subnet.into()],
+        AddressMapping::Ipv4 => balancing.subnets.iter().copied().map(IpNet::from).collect(),
+        AddressMapping::Ipv6(subnet) => vec![subnet.into()],
     };
-    let own = notation.of(balancing.own);
+    let own = notation.map_address(balancing.own);
     let masked = |who: Rule| {
         let each = subnets.iter().flat_map(|subnet| balanced.iter().map(move |balanced| (*subnet, balanced())));
         each.map(|(subnet, balanced)| rule([ruleset::destination(subnet), who.clone(), balanced, ruleset::snat(own)]))
             .collect::<Vec<Rule>>()
     };
     let Some(networks) = &balancing.masked else { return masked(Vec::new()) };
-    let networks = networks.iter().filter(|network| Family::of(network.network()) == notation.family());
+    let networks = networks.iter().filter(|network| Family::from_address(network.network()) == notation.family());
     let mut rules: Vec<Rule> = networks.flat_map(|network| masked(ruleset::source(*network))).collect();
     let mut ports = Map::new(MASKED, &[Key::Protocol, Key::Port], Data::None);
     for (protocol, port) in balancing.services.iter().flat_map(|service| &service.masked) {
@@ -257,36 +268,38 @@ fn leave(balancing: &Balancing, notation: Notation, balanced: &[fn() -> Rule], m
     rules
 }
 
-fn serving(service: &Virtual) -> Vec<Ipv4Addr> {
+fn serving_backends(service: &VirtualService) -> Vec<Ipv4Addr> {
     service.backends.iter().filter(|(_, weight)| **weight > 0).map(|(backend, _)| *backend).collect()
 }
 
 /// The number of hash buckets for clients, so that a bucket keeps its backend while other backends come and go.
-const PLACES: u32 = 256;
+const HASH_BUCKETS: u32 = 256;
 
 /// The backend of each bucket, by rendezvous hashing, so that all nodes agree.
-fn places(backends: &[Ipv4Addr]) -> Vec<Ipv4Addr> {
-    let liking = |place: u32, backend: &Ipv4Addr| Digest::mixed(&(place, backend.octets()));
-    (0..PLACES).filter_map(|place| backends.iter().copied().max_by_key(|backend| liking(place, backend))).collect()
+fn rendezvous_buckets(backends: &[Ipv4Addr]) -> Vec<Ipv4Addr> {
+    let liking = |place: u32, backend: &Ipv4Addr| Digest::mixed_hash(&(place, backend.octets()));
+    (0..HASH_BUCKETS)
+        .filter_map(|place| backends.iter().copied().max_by_key(|backend| liking(place, backend)))
+        .collect()
 }
 
-fn chain_name(service: &Virtual) -> String {
+fn chain_name(service: &VirtualService) -> String {
     format!("service-{:x}", service.mark)
 }
 
 /// The maps from virtual addresses and from published ports to some of the services.
-fn entries(
-    balancing: &Balancing,
-    names: Entries,
-    notation: Notation,
+fn service_maps(
+    balancing: &BalancerConfig,
+    names: ServiceMapNames,
+    notation: AddressMapping,
     data: Data,
-    value: impl Fn(&Virtual) -> Value,
-    included: impl Fn(&Virtual) -> bool,
+    value: impl Fn(&VirtualService) -> Value,
+    included: impl Fn(&VirtualService) -> bool,
 ) -> Vec<Map> {
     let mut addresses = Map::new(names.addresses, &[notation.key()], data);
     let mut ports = Map::new(names.ports, &[Key::Protocol, Key::Port], data);
     for service in balancing.services.iter().filter(|service| included(service)) {
-        addresses.elements.extend(service.vip.map(|vip| (ruleset::octets(notation.of(vip)), value(service))));
+        addresses.elements.extend(service.vip.map(|vip| (ruleset::octets(notation.map_address(vip)), value(service))));
         for (protocol, port) in &service.ports {
             ports.elements.push((ruleset::port_key(*protocol, *port), value(service)));
         }
@@ -295,13 +308,18 @@ fn entries(
 }
 
 /// `meta l4proto @transports`: ICMP and the like are answered by the holder of the virtual address.
-fn transports() -> Rule {
+fn match_transports() -> Rule {
     vec![ruleset::load_protocol(0), E::InSet { set: TRANSPORTS.to_owned() }]
 }
 
 /// The rules that look up a packet's service in these maps; `with` supplies the action for each map.
-fn look_up(balancing: &Balancing, names: Entries, family: Family, with: impl Fn(&str) -> Rule) -> Vec<Rule> {
-    let mut rules = vec![rule([transports(), vec![ruleset::load_destination(family)], with(names.addresses)])];
+fn service_lookup_rules(
+    balancing: &BalancerConfig,
+    names: ServiceMapNames,
+    family: Family,
+    with: impl Fn(&str) -> Rule,
+) -> Vec<Rule> {
+    let mut rules = vec![rule([match_transports(), vec![ruleset::load_destination(family)], with(names.addresses)])];
     if let Some(entry) = &balancing.entry {
         let port = vec![ruleset::load_protocol(0), ruleset::load_destination_port(1)];
         rules.push(rule([ruleset::incoming_link(entry, true), port, with(names.ports)]));
@@ -316,7 +334,7 @@ pub(crate) mod tests {
 
     /// The rules of a balancer with so many services, each with its backends.
     pub(crate) fn balancer(services: u32, backends: impl Fn(u32) -> Vec<Ipv4Addr>) -> Ruleset {
-        let services = (0..services).map(|number| Virtual {
+        let services = (0..services).map(|number| VirtualService {
             mark: 0x100 + number,
             vip: Some(Ipv4Addr::from(0x0a01_0000 + number)),
             balance: Balance::default(),
@@ -325,7 +343,7 @@ pub(crate) mod tests {
             masked: BTreeSet::new(),
             backends: backends(number).into_iter().map(|backend| (backend, 1)).collect(),
         });
-        let balancing = Balancing {
+        let balancing = BalancerConfig {
             subnets: vec!["10.0.0.0/8".parse().unwrap()],
             own: Ipv4Addr::new(10, 0, 0, 1),
             entry: None,
@@ -333,7 +351,7 @@ pub(crate) mod tests {
             services: services.collect(),
             delays_reuse: false,
         };
-        let mut space = Space::default();
+        let mut space = NetnsState::default();
         NftablesBalancer.arrange(&balancing, &mut space);
         Ruleset::clone(&space.firewall.unwrap().ruleset.unwrap())
     }
@@ -341,8 +359,8 @@ pub(crate) mod tests {
     #[test]
     fn a_client_keeps_its_backend_while_others_come_and_go() {
         let all: Vec<Ipv4Addr> = (1..=10).map(|last| Ipv4Addr::new(10, 0, 0, last)).collect();
-        let (before, after) = (places(&all), places(&all[..9]));
-        assert_eq!((before.len(), after.len(), places(&[]).len()), (256, 256, 0));
+        let (before, after) = (rendezvous_buckets(&all), rendezvous_buckets(&all[..9]));
+        assert_eq!((before.len(), after.len(), rendezvous_buckets(&[]).len()), (256, 256, 0));
         assert!(before.iter().zip(&after).all(|(old, new)| old == new || *old == all[9]));
         for backend in &all {
             let share = before.iter().filter(|chosen| *chosen == backend).count();

@@ -7,22 +7,22 @@
 
 use std::sync::Arc;
 
-use super::guard;
-use super::sandbox::outside;
+use super::add_antispoof_rules;
+use super::sandbox::outer_namespace;
 use crate::model::op::Op;
-use crate::model::{Place, Plan};
+use crate::model::{NetnsId, Plan};
 use crate::state::{SandboxRecord, State};
 
 /// The anti-spoofing rules without a container, and with it.
-pub(crate) struct Share {
+pub(crate) struct ContainerRules {
     without: Plan,
     with: Plan,
 }
 
-impl Share {
+impl ContainerRules {
     /// `None` where more depends on it. Of the `state`, no container counts; of the `others`, only as many are looked at as it
     /// takes to find one on each of its bridges.
-    pub(crate) fn of(
+    pub(crate) fn for_container(
         state: &State,
         record: &Arc<SandboxRecord>,
         others: impl Iterator<Item = Arc<SandboxRecord>>,
@@ -43,42 +43,42 @@ impl Share {
                 }
             }
         }
-        let without = guards(&few, record);
+        let without = antispoof_plan(&few, record);
         few.sandboxes.insert(record.intent.id.clone(), Arc::clone(record));
-        Some(Self { without, with: guards(&few, record) })
+        Some(Self { without, with: antispoof_plan(&few, record) })
     }
 
     /// What it takes for the container to come.
     pub(crate) fn add(&self) -> Vec<Op> {
-        amendments(&self.without, &self.with)
+        firewall_delta_ops(&self.without, &self.with)
     }
 
     /// What it takes for it to go.
     pub(crate) fn remove(&self) -> Vec<Op> {
-        amendments(&self.with, &self.without)
+        firewall_delta_ops(&self.with, &self.without)
     }
 }
 
 /// Whether the host may lead clients to it by itself.
 fn serves_mesh(state: &State, record: &SandboxRecord) -> bool {
-    state.node.as_ref().is_some_and(|node| node.mesh_leg(record).is_some_and(|leg| node.serves(leg)))
+    state.node.as_ref().is_some_and(|node| node.ingress_endpoint(record).is_some_and(|leg| node.serves(leg)))
 }
 
 /// Those of the bridges that a container is on.
-fn guards(state: &State, record: &SandboxRecord) -> Plan {
+fn antispoof_plan(state: &State, record: &SandboxRecord) -> Plan {
     let mut plan = Plan::default();
     for leg in &record.sandbox.endpoints {
-        plan.space(&outside(state, leg));
+        plan.namespace_mut(&outer_namespace(state, leg));
     }
-    guard(state, &mut plan);
+    add_antispoof_rules(state, &mut plan);
     plan
 }
 
-fn amendments(from: &Plan, to: &Plan) -> Vec<Op> {
+fn firewall_delta_ops(from: &Plan, to: &Plan) -> Vec<Op> {
     let rules = |plan: &Plan, place| plan.places.get(place)?.guard.as_ref()?.ruleset.clone();
     let amend = |place| {
         let (before, ruleset) = rules(from, place).zip(rules(to, place))?;
-        Some(Op::AmendFirewall { place: Place::clone(place), before, ruleset, digest: None })
+        Some(Op::AmendFirewall { place: NetnsId::clone(place), before, ruleset, digest: None })
     };
     to.places.keys().filter_map(amend).collect()
 }

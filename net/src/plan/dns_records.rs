@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use ipnet::{IpNet, Ipv6Net};
 
-use super::Residents;
+use super::EndpointIndex;
 use crate::dns::records::RecordFile;
 use crate::model::ids::NetworkId;
 use crate::model::intent::OverlayIntent;
@@ -15,19 +15,19 @@ use crate::model::services::Services;
 use crate::state::State;
 
 /// Containers of a user-defined bridge network by their names and aliases.
-pub(crate) fn local(state: &State, network: &NetworkDefinition) -> RecordFile {
+pub(crate) fn bridge_records(state: &State, network: &NetworkDefinition) -> RecordFile {
     let mut file = RecordFile::new(&network.name);
     if !network.has_names() {
         return file;
     }
-    file.subnets = subnets(network);
+    file.subnets = authoritative_subnets(network);
     add_containers(&mut file, state, |leg| leg.network == network.id);
     file
 }
 
 /// Records of this host's standalone containers on an overlay, if any. Only the managers decide whether a task is
 /// resolvable.
-pub(crate) fn here(state: &State, network: &NetworkId) -> Option<RecordFile> {
+pub(crate) fn standalone_records(state: &State, network: &NetworkId) -> Option<RecordFile> {
     let node = state.node.as_ref()?;
     let mut file = RecordFile::new(&node.overlay(network)?.name);
     // A standalone container may be missing from the intent; a task is in it before it starts.
@@ -48,14 +48,18 @@ fn add_containers(file: &mut RecordFile, state: &State, is_meant: impl Fn(&Endpo
 
 /// The subnets of a network for which this host is authoritative. With macvlan or ipvlan, other servers may know an
 /// address.
-pub(crate) fn subnets(network: &NetworkDefinition) -> Vec<IpNet> {
+pub(crate) fn authoritative_subnets(network: &NetworkDefinition) -> Vec<IpNet> {
     let ipv6 = network.ipv6.as_ref().and_then(|pool| pool.subnet).map(IpNet::from);
     let own = network.subnet.map(IpNet::from).into_iter().chain(ipv6);
     own.filter(|_| network.parent.is_none()).collect()
 }
 
 /// Services and tasks of an overlay. The mesh's network has no names: it is not for talking.
-pub(crate) fn overlay(residents: &Residents<'_>, network: &OverlayIntent, ipv6_subnet: Option<Ipv6Net>) -> RecordFile {
+pub(crate) fn overlay_records(
+    residents: &EndpointIndex<'_>,
+    network: &OverlayIntent,
+    ipv6_subnet: Option<Ipv6Net>,
+) -> RecordFile {
     let mut file = RecordFile::new(&network.name);
     file.subnets =
         network.subnets().map(|(subnet, _)| IpNet::from(subnet)).chain(ipv6_subnet.map(IpNet::from)).collect();
@@ -66,7 +70,7 @@ pub(crate) fn overlay(residents: &Residents<'_>, network: &OverlayIntent, ipv6_s
     let add = |file: &mut RecordFile, names: &[String], address: Ipv4Addr| {
         file.add_names(names, address);
         if let Some(subnet) = ipv6_subnet {
-            file.add_names(names, ipv6::beside(subnet, address));
+            file.add_names(names, ipv6::embed_ipv4(subnet, address));
         }
     };
     for endpoint in residents.endpoints(&network.id).iter().filter(|endpoint| endpoint.serving) {
@@ -88,7 +92,7 @@ pub(crate) fn overlay(residents: &Residents<'_>, network: &OverlayIntent, ipv6_s
 }
 
 /// Whether a name belongs to a service on the network, even if it currently resolves to no address.
-pub(crate) fn is_of(services: &Services, network: &NetworkId, name: &str) -> bool {
+pub(crate) fn is_service_name(services: &Services, network: &NetworkId, name: &str) -> bool {
     let is_own = |name: &str| services.has_name(network, name);
     is_own(name) || name.strip_prefix("tasks.").is_some_and(is_own)
 }

@@ -8,28 +8,29 @@ use crate::model::intent::{NodeIntent, OverlayEndpoint, ServiceIntent};
 
 /// The endpoints and services of an intent, by network.
 #[derive(Debug, Default)]
-pub(crate) struct Residents<'a> {
+pub(crate) struct EndpointIndex<'a> {
     endpoints: BTreeMap<&'a NetworkId, Vec<&'a OverlayEndpoint>>,
     tasks: BTreeMap<&'a NetworkId, BTreeMap<&'a ServiceId, Vec<&'a OverlayEndpoint>>>,
     services: BTreeMap<&'a NetworkId, Vec<&'a ServiceIntent>>,
 }
 
-impl<'a> Residents<'a> {
+impl<'a> EndpointIndex<'a> {
     /// Those of an intent.
     pub(crate) fn new(intent: &'a NodeIntent) -> Self {
-        Self::of(intent.endpoints.iter().map(Arc::as_ref), intent.services.iter().map(Arc::as_ref))
+        Self::from_members(intent.endpoints.iter().map(Arc::as_ref), intent.services.iter().map(Arc::as_ref))
     }
 
     /// Of the services on a network, those that have a task on this node.
     pub(crate) fn with_tasks_here(intent: &'a NodeIntent, network: &NetworkId) -> Self {
-        let here = intent.endpoints.on(network).filter(|endpoint| endpoint.node_address == intent.data_path_address);
+        let here =
+            intent.endpoints.on_network(network).filter(|endpoint| endpoint.node_address == intent.data_path_address);
         let here: BTreeSet<&ServiceId> = here.filter_map(|endpoint| endpoint.service.as_ref()).collect();
-        let tasks = here.iter().flat_map(|service| intent.endpoints.of(network, Some(service)));
+        let tasks = here.iter().flat_map(|service| intent.endpoints.for_service(network, Some(service)));
         let services = here.iter().filter_map(|service| intent.service(network, service));
-        Self::of(tasks.map(Arc::as_ref), services.map(Arc::as_ref))
+        Self::from_members(tasks.map(Arc::as_ref), services.map(Arc::as_ref))
     }
 
-    fn of(
+    fn from_members(
         endpoints: impl Iterator<Item = &'a OverlayEndpoint>,
         services: impl Iterator<Item = &'a ServiceIntent>,
     ) -> Self {
@@ -63,7 +64,7 @@ impl<'a> Residents<'a> {
     }
 
     /// Whether both have the same endpoints and services on a network.
-    pub(crate) fn agree(&self, other: &Residents<'_>, network: &NetworkId) -> bool {
+    pub(crate) fn has_same_members(&self, other: &EndpointIndex<'_>, network: &NetworkId) -> bool {
         self.endpoints(network) == other.endpoints(network) && self.services(network) == other.services(network)
     }
 }

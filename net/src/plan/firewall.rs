@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::sandbox::bridge_name;
-use super::{Residents, antispoof, local_ingress, mesh, vxlan_filter};
+use super::{EndpointIndex, antispoof, local_ingress, mesh, vxlan_filter};
 use crate::kernel::nft::{Chain, Data, E, Hook, Key, Map, Rule};
 use crate::kernel::xfrm;
 use crate::model::ids::NetworkId;
@@ -43,24 +43,27 @@ const STUB_RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
 pub(crate) fn host_firewall(state: &State) -> Option<Firewall> {
     let networks: Vec<&NetworkDefinition> = state.bridged().collect();
     let mut ruleset =
-        if networks.is_empty() { Ruleset::default() } else { for_bridges(state, &networks, Family::Ipv4) };
+        if networks.is_empty() { Ruleset::default() } else { bridge_ruleset(state, &networks, Family::Ipv4) };
     if let Some(node) = &state.node {
-        ruleset.chains.extend(seal(state, &node.intent));
-        vxlan_filter::keep_out(node, &mut ruleset);
+        ruleset.chains.extend(encryption_chains(state, &node.intent));
+        vxlan_filter::add_vxlan_filter(node, &mut ruleset);
     }
     (!ruleset.chains.is_empty()).then(|| Firewall::new(ruleset))
 }
 
 /// Marks packets of encrypted overlays for IPsec, and drops those that arrive or would leave unencrypted.
-fn seal(state: &State, intent: &NodeIntent) -> Vec<Chain> {
+fn encryption_chains(state: &State, intent: &NodeIntent) -> Vec<Chain> {
     let encrypted: Vec<&OverlayIntent> = intent.networks.iter().filter(|network| network.encrypted).collect();
     if encrypted.is_empty() {
         return Vec::new();
     }
     let each = |end: &dyn Fn() -> Rule| -> Vec<Rule> {
-        encrypted.iter().map(|network| rule([ruleset::tunnelled(intent.data_path_port, network.vni), end()])).collect()
+        encrypted
+            .iter()
+            .map(|network| rule([ruleset::vxlan_packet(intent.data_path_port, network.vni), end()]))
+            .collect()
     };
-    let drop_unsealed = || rule([ruleset::came_unsealed(), ruleset::discard()]);
+    let drop_unsealed = || rule([ruleset::arrived_unencrypted(), ruleset::discard()]);
     let mut chains = vec![
         // A `route` chain makes the kernel repeat the route lookup, and with it the IPsec policy lookup.
         Chain::base("seal", "route", Hook::Output, -150, each(&|| ruleset::set_mark(xfrm::MARK))),
@@ -68,7 +71,7 @@ fn seal(state: &State, intent: &NodeIntent) -> Vec<Chain> {
     ];
     if state.kernel.foresees_sealing {
         // Another program may have flushed the policies, or its rules, which run before these, may change the mark.
-        let keep_in = || rule([ruleset::leaves_unsealed(), ruleset::discard()]);
+        let keep_in = || rule([ruleset::leaves_unencrypted(), ruleset::discard()]);
         chains.push(Chain::base("keep-in", "filter", Hook::Output, 1000, each(&keep_in)));
     }
     chains
@@ -77,20 +80,20 @@ fn seal(state: &State, intent: &NodeIntent) -> Vec<Chain> {
 /// The host's table for IPv6; none when nothing is on any local network that has it.
 pub(crate) fn host_firewall_ipv6(state: &State) -> Option<Firewall> {
     let networks: Vec<&NetworkDefinition> = state.bridged().filter(|network| network.ipv6.is_some()).collect();
-    (!networks.is_empty()).then(|| Firewall::new(for_bridges(state, &networks, Family::Ipv6).with_ports_apart()))
+    (!networks.is_empty()).then(|| Firewall::new(bridge_ruleset(state, &networks, Family::Ipv6).with_split_port_maps()))
 }
 
 /// Ports in and addresses out, for networks of this machine.
-fn for_bridges(state: &State, networks: &[&NetworkDefinition], family: Family) -> Ruleset {
+fn bridge_ruleset(state: &State, networks: &[&NetworkDefinition], family: Family) -> Ruleset {
     let mut maps = vec![Map::new(BRIDGES, &[Key::Link], Data::None)];
     for network in networks {
         maps[0].elements.push((ruleset::link_key(&bridge_name(network)), Value::None));
     }
-    let mesh = mesh_entry(state, family);
-    let has_near = mesh.is_some() && state.records().any(|record| mesh::leg(state, record).is_some());
+    let mesh = mesh_entry_address(state, family);
+    let has_near = mesh.is_some() && state.records().any(|record| mesh::ingress_endpoint(state, record).is_some());
     let node = state.node.as_ref().filter(|_| has_near);
-    let residents = node.and_then(|node| Some(Residents::with_tasks_here(&node.intent, &node.ingress()?.id)));
-    let near = residents.map(|residents| local_ingress::near(state, &residents, family)).unwrap_or_default();
+    let residents = node.and_then(|node| Some(EndpointIndex::with_tasks_here(&node.intent, &node.ingress()?.id)));
+    let near = residents.map(|residents| local_ingress::local_services(state, &residents, family)).unwrap_or_default();
     let [mut any, mut one] = port_maps(state, family);
     let mut chains = Vec::new();
     // Added even while there is no local task, so that the first one changes only its own entries.
@@ -100,12 +103,12 @@ fn for_bridges(state: &State, networks: &[&NetworkDefinition], family: Family) -
         chains = choosing;
         add_mesh_ports(state, mesh, &mut any, &mut one);
     }
-    maps.extend([keys(&any, PUBLISHED), keys(&one, ADDRESS_PUBLISHED)]);
-    maps.extend([any, one].into_iter().chain(open_ports(state, networks, family)));
-    let publish = translate(family, mesh.is_some(), None);
+    maps.extend([key_set(&any, PUBLISHED), key_set(&one, ADDRESS_PUBLISHED)]);
+    maps.extend([any, one].into_iter().chain(direct_access_ports(state, networks, family)));
+    let publish = dnat_rules(family, mesh.is_some(), None);
     // A service has its port before it has a task, and the node has to find the registry for that one's image.
     let to_stub = || rule([ruleset::destination(STUB_RESOLVER), ruleset::destination_port(53)]);
-    let mut publish_local = translate(family, mesh.is_some(), mesh.is_some_and(|it| it.is_ipv4()).then(to_stub));
+    let mut publish_local = dnat_rules(family, mesh.is_some(), mesh.is_some_and(|it| it.is_ipv4()).then(to_stub));
     let treatment = match family {
         Family::Ipv4 => state.kernel.ipv4,
         Family::Ipv6 => state.kernel.ipv6,
@@ -114,44 +117,48 @@ fn for_bridges(state: &State, networks: &[&NetworkDefinition], family: Family) -
         // No answer would get back: better refused at once, as clients then try 127.0.0.1.
         publish_local.insert(0, rule([ruleset::destination(loopback(family)), ruleset::accept()]));
     }
-    let leaving = networks.iter().flat_map(|network| leaving(network, family)).collect();
+    let leaving = networks.iter().flat_map(|network| snat_rules(network, family)).collect();
     chains.extend([
         Chain::base("publish", "nat", Hook::Prerouting, -100, publish),
         Chain::base("publish-local", "nat", Hook::Output, -100, publish_local),
         Chain::base("masquerade", "nat", Hook::Postrouting, 100, leaving),
-        Chain::base("forward", "filter", Hook::Forward, 0, forward(networks, family, treatment.forwards_for_us)),
-        Chain::base("strays", "filter", Hook::Input, 0, strays(family)),
+        Chain::base("forward", "filter", Hook::Forward, 0, forward_rules(networks, family, treatment.forwards_for_us)),
+        Chain::base("strays", "filter", Hook::Input, 0, drop_invalid_segments(family)),
     ]);
     if family == Family::Ipv4 {
-        chains.insert(0, Chain::base(GUARD, "filter", Hook::Prerouting, -300, guard_host(networks)));
+        chains.insert(0, Chain::base(GUARD, "filter", Hook::Prerouting, -300, host_protection_rules(networks)));
     }
     Ruleset { layer: family.into(), maps, chains }
 }
 
-fn keys(map: &Map, name: &str) -> Map {
+fn key_set(map: &Map, name: &str) -> Map {
     antispoof::set(name, &map.key, map.elements.iter().map(|(key, _)| key.clone()))
 }
 
 /// Drops out-of-window TCP segments addressed to the host. They are not translated, so the host would reset the
 /// connection: a client's at the published port, or a container's to a client that appears as the gateway. Forwarded
 /// traffic is not dropped for this, since its replies may take another route.
-fn strays(family: Family) -> Vec<Rule> {
+fn drop_invalid_segments(family: Family) -> Vec<Rule> {
     let among = |set: &str| vec![E::InSet { set: set.to_owned() }];
     let ours = [
-        rule([port(0), among(PUBLISHED)]),
-        rule([vec![ruleset::load_destination(family)], port(ruleset::words(family)), among(ADDRESS_PUBLISHED)]),
+        rule([load_port_key(0), among(PUBLISHED)]),
+        rule([
+            vec![ruleset::load_destination(family)],
+            load_port_key(ruleset::words(family)),
+            among(ADDRESS_PUBLISHED),
+        ]),
         ruleset::incoming_link_in(BRIDGES),
     ];
     ours.into_iter().map(|is_ours| rule([ruleset::stray_segment(), is_ours, ruleset::discard()])).collect()
 }
 
 /// Loads the key `protocol . port`.
-fn port(word: u32) -> Rule {
+fn load_port_key(word: u32) -> Rule {
     vec![ruleset::load_protocol(word), ruleset::load_destination_port(word + 1)]
 }
 
 /// Where the host enters the routing mesh.
-fn mesh_entry(state: &State, family: Family) -> Option<IpAddr> {
+fn mesh_entry_address(state: &State, family: Family) -> Option<IpAddr> {
     match family {
         Family::Ipv4 => state.node.as_ref()?.ingress_gateway_address.map(IpAddr::from),
         Family::Ipv6 => state.mesh_ipv6_address().map(IpAddr::from),
@@ -163,31 +170,38 @@ fn mesh_entry(state: &State, family: Family) -> Option<IpAddr> {
 ///
 /// A packet may see rules from before a change and maps from after it, and so find no local task. The load balancer is
 /// therefore the fallback for all mesh ports, whatever the state of their tasks.
-fn translate(family: Family, has_mesh: bool, spared: Option<Rule>) -> Vec<Rule> {
+fn dnat_rules(family: Family, has_mesh: bool, spared: Option<Rule>) -> Vec<Rule> {
     let into = |map: &str| vec![E::InMap { map: map.to_owned() }, E::Dnat { family, port: true }];
     let address = vec![ruleset::load_destination(family)];
     let mut rules = vec![
-        rule([ruleset::to_this_machine(false), ruleset::accept()]),
-        rule([address, port(ruleset::words(family)), into(ADDRESS_PORTS)]),
+        rule([ruleset::destination_is_local(false), ruleset::accept()]),
+        rule([address, load_port_key(ruleset::words(family)), into(ADDRESS_PORTS)]),
     ];
     rules.extend(spared.map(|spared| rule([spared, ruleset::accept()])));
-    rules.extend(has_mesh.then(|| rule([port(0), vec![E::VerdictMap { map: local_ingress::NEAR.to_owned() }]])));
-    rules.push(rule([port(0), into(PORTS)]));
+    rules.extend(
+        has_mesh
+            .then(|| rule([load_port_key(0), vec![E::VerdictMap { map: local_ingress::LOCAL_PORTS_MAP.to_owned() }]])),
+    );
+    rules.push(rule([load_port_key(0), into(PORTS)]));
     rules
 }
 
 /// Drops external packets to 127.0.0.0/8: a port published there is local to the host, and DNAT runs before the kernel
 /// would reject the packet. (For ::1 the kernel rejects first.) Also drops packets from that range, which the kernel
 /// accepts from our bridges (`route_localnet`). Containers on an isolated network reach none of the host's addresses.
-fn guard_host(networks: &[&NetworkDefinition]) -> Vec<Rule> {
+fn host_protection_rules(networks: &[&NetworkDefinition]) -> Vec<Rule> {
     let own = loopback(Family::Ipv4);
     let from_outside = |is_own| rule([is_own, ruleset::incoming_link("lo", false), ruleset::discard()]);
     let isolated = networks.iter().filter(|network| network.gateway_mode(Family::Ipv4) == GatewayMode::Isolated);
     let isolated = isolated.map(|network| {
-        rule([ruleset::incoming_link(&bridge_name(network), true), ruleset::to_this_machine(true), ruleset::discard()])
+        rule([
+            ruleset::incoming_link(&bridge_name(network), true),
+            ruleset::destination_is_local(true),
+            ruleset::discard(),
+        ])
     });
     // Frames to the addresses that no bridge passes on (IEEE 802.1D, table 7-10) are taken up at its port, past all rules for frames.
-    let by_port = rule([ruleset::incoming_link_begins(names::VETH_PREFIX, true), ruleset::discard()]);
+    let by_port = rule([ruleset::incoming_link_prefix(names::VETH_PREFIX, true), ruleset::discard()]);
     let of_loopback = [ruleset::destination(own), ruleset::source(own)].map(from_outside);
     of_loopback.into_iter().chain([by_port]).chain(isolated).collect()
 }
@@ -213,7 +227,7 @@ fn port_maps(state: &State, family: Family) -> [Map; 2] {
             Family::Ipv6 => ports::published_ipv6_address(&record.sandbox.endpoints).map(IpAddr::from),
         };
         let Some(address) = address else { continue };
-        for port in record.sandbox.ports.iter().filter(|port| Family::of(port.host_ip) == family) {
+        for port in record.sandbox.ports.iter().filter(|port| Family::from_address(port.host_ip) == family) {
             let key = ruleset::port_key(port.protocol, port.host_port);
             let value = ruleset::address_and_port(address, port.container_port);
             if port.host_ip.is_unspecified() {
@@ -227,20 +241,20 @@ fn port_maps(state: &State, family: Family) -> [Map; 2] {
 }
 
 /// Whether a network's published ports are directly reachable at the containers' own addresses.
-fn is_open(network: &NetworkDefinition, family: Family) -> bool {
+fn allows_direct_access(network: &NetworkDefinition, family: Family) -> bool {
     network.gateway_mode(family) == GatewayMode::Routed || network.trusted_links().next().is_some()
 }
 
 /// The published ports of such networks, if there are any.
-fn open_ports(state: &State, networks: &[&NetworkDefinition], family: Family) -> Option<Map> {
+fn direct_access_ports(state: &State, networks: &[&NetworkDefinition], family: Family) -> Option<Map> {
     let open: BTreeSet<&NetworkId> =
-        networks.iter().filter(|network| is_open(network, family)).map(|network| &network.id).collect();
+        networks.iter().filter(|network| allows_direct_access(network, family)).map(|network| &network.id).collect();
     let address = if family == Family::Ipv4 { Key::Address } else { Key::Ipv6Address };
     let of_record = |record: &SandboxRecord| {
         let legs = record.sandbox.endpoints.iter().filter(|leg| open.contains(&leg.network));
         let addresses: Vec<IpAddr> =
-            legs.flat_map(Endpoint::addresses).filter(|address| Family::of(*address) == family).collect();
-        let is_published = |port: &&PortMapping| port.host_ip.is_none_or(|host| Family::of(host) == family);
+            legs.flat_map(Endpoint::addresses).filter(|address| Family::from_address(*address) == family).collect();
+        let is_published = |port: &&PortMapping| port.host_ip.is_none_or(|host| Family::from_address(host) == family);
         let ports = record.intent.ports.iter().filter(is_published);
         let keys = ports.flat_map(|port| {
             let key = ruleset::port_key(port.protocol, port.container_port);
@@ -271,7 +285,7 @@ fn add_mesh_ports(state: &State, mesh: IpAddr, any: &mut Map, one: &mut Map) {
 
 /// Routing mesh ports that a container has also published on all addresses of this node, so that it receives the
 /// service's traffic.
-pub(crate) fn displaced(state: &State) -> Vec<DisplacedPort> {
+pub(crate) fn displaced_mesh_ports(state: &State) -> Vec<DisplacedPort> {
     let Some(services) = state.node.as_ref().map(|node| &node.intent.services) else { return Vec::new() };
     let is_of_mesh = |bound: &BoundPort| services.times_published((bound.protocol, bound.host_port)) > 0;
     let holders: Vec<&SandboxRecord> = state.records().filter(|it| it.sandbox.ports.iter().any(is_of_mesh)).collect();
@@ -299,7 +313,7 @@ pub(crate) fn displaced(state: &State) -> Vec<DisplacedPort> {
 }
 
 /// Source addresses of what leaves, and of what comes back in over a published port.
-fn leaving(network: &NetworkDefinition, family: Family) -> Vec<Rule> {
+fn snat_rules(network: &NetworkDefinition, family: Family) -> Vec<Rule> {
     let subnet = match family {
         Family::Ipv4 => network.subnet.map(IpNet::from),
         Family::Ipv6 => network.ipv6.as_ref().and_then(|pool| pool.subnet).map(IpNet::from),
@@ -310,7 +324,7 @@ fn leaving(network: &NetworkDefinition, family: Family) -> Vec<Rule> {
     let mut rules = vec![
         // To a container from the container or a neighbour, by way of a published port: the answer
         // has to come back here to be translated, not go to the neighbour directly.
-        rule([ruleset::source(subnet), ruleset::outgoing_link(&name, true), ruleset::translated(), masquerade()]),
+        rule([ruleset::source(subnet), ruleset::outgoing_link(&name, true), ruleset::is_dnat(), masquerade()]),
         // From 127.0.0.1 on this machine: that address means the container itself over there.
         rule([ruleset::source(loopback(family)), ruleset::outgoing_link(&name, true), masquerade()]),
     ];
@@ -322,11 +336,11 @@ fn leaving(network: &NetworkDefinition, family: Family) -> Vec<Rule> {
 }
 
 /// Rules that allow direct access to container addresses from outside the network.
-fn direct(network: &NetworkDefinition, family: Family) -> Vec<Rule> {
+fn direct_access_rules(network: &NetworkDefinition, family: Family) -> Vec<Rule> {
     let to_network = || ruleset::outgoing_link(&bridge_name(network), true);
     let to_open_port = || {
         let address = vec![ruleset::load_destination(family)];
-        rule([to_network(), address, port(ruleset::words(family)), vec![E::InSet { set: OPEN.to_owned() }]])
+        rule([to_network(), address, load_port_key(ruleset::words(family)), vec![E::InSet { set: OPEN.to_owned() }]])
     };
     let trusted = network.trusted_links();
     let mut rules: Vec<Rule> =
@@ -335,19 +349,19 @@ fn direct(network: &NetworkDefinition, family: Family) -> Vec<Rule> {
         GatewayMode::Nat | GatewayMode::Isolated => {}
         // Other networks of this machine are kept apart all the same.
         GatewayMode::Unprotected => {
-            let from_elsewhere = vec![ruleset::load_port(), E::NotInSet { set: BRIDGES.to_owned() }];
+            let from_elsewhere = vec![ruleset::load_incoming_link(), E::NotInSet { set: BRIDGES.to_owned() }];
             rules.push(rule([from_elsewhere, to_network(), ruleset::accept()]));
         }
         GatewayMode::Routed => {
             rules.push(rule([to_open_port(), ruleset::accept()]));
-            rules.push(rule([to_network(), ruleset::control_messages(family), ruleset::accept()]));
+            rules.push(rule([to_network(), ruleset::icmp(family), ruleset::accept()]));
         }
     }
     rules
 }
 
 /// Rules of the forward chain. With `only_for_us`, a host that was not a router before forwards only skep's traffic.
-fn forward(networks: &[&NetworkDefinition], family: Family, only_for_us: bool) -> Vec<Rule> {
+fn forward_rules(networks: &[&NetworkDefinition], family: Family, only_for_us: bool) -> Vec<Rule> {
     let to_bridges = || ruleset::outgoing_link_in(BRIDGES);
     let mut rules = Vec::new();
     for network in networks.iter().filter(|network| network.internal) {
@@ -365,12 +379,12 @@ fn forward(networks: &[&NetworkDefinition], family: Family, only_for_us: bool) -
     }
     // Most packets are of connections whose first packet was let through below: they cost no look at their links.
     rules.push(rule([ruleset::established(), ruleset::accept()]));
-    rules.push(rule([to_bridges(), ruleset::translated(), ruleset::accept()]));
+    rules.push(rule([to_bridges(), ruleset::is_dnat(), ruleset::accept()]));
     for network in networks.iter().filter(|network| network.icc) {
         let name = bridge_name(network);
         rules.push(rule([ruleset::incoming_link(&name, true), ruleset::outgoing_link(&name, true), ruleset::accept()]));
     }
-    rules.extend(networks.iter().flat_map(|network| direct(network, family)));
+    rules.extend(networks.iter().flat_map(|network| direct_access_rules(network, family)));
     rules.push(rule([to_bridges(), ruleset::discard()]));
     if only_for_us {
         rules.push(rule([ruleset::incoming_link_in(BRIDGES), ruleset::accept()]));

@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 
-use super::{Residents, mesh};
+use super::{EndpointIndex, mesh};
 use crate::kernel::nft::{Chain, Data, E, Key, Map};
 use crate::model::Family;
 use crate::model::intent::{Balance, PublishedPort, ServiceIntent};
@@ -21,10 +21,10 @@ use crate::state::{NodeRecord, SandboxRecord, State};
 
 /// Leads to the chains of ports that have tasks here. Shims of earlier releases write a table in which these ports are in no other
 /// map, and call it `near`: a change by element has to fail there.
-pub(super) const NEAR: &str = "near-ports";
+pub(super) const LOCAL_PORTS_MAP: &str = "near-ports";
 
 /// A service with tasks here.
-pub(super) struct Near<'a> {
+pub(super) struct LocalService<'a> {
     pub(super) service: &'a ServiceIntent,
     /// Those that serve, by their addresses on the mesh's network.
     pub(super) tasks: BTreeMap<Ipv4Addr, &'a SandboxRecord>,
@@ -33,43 +33,47 @@ pub(super) struct Near<'a> {
 }
 
 /// The services whose clients need no balancer here, with addresses of this family.
-pub(super) fn near<'a>(state: &'a State, residents: &Residents<'a>, family: Family) -> Vec<Near<'a>> {
+pub(super) fn local_services<'a>(
+    state: &'a State,
+    residents: &EndpointIndex<'a>,
+    family: Family,
+) -> Vec<LocalService<'a>> {
     let Some((node, ingress)) = state.node.as_ref().and_then(|node| Some((node, node.ingress()?))) else {
         return Vec::new();
     };
-    let on_mesh = |record: &'a SandboxRecord| Some((mesh::leg(state, record)?.address.addr(), record));
+    let on_mesh = |record: &'a SandboxRecord| Some((mesh::ingress_endpoint(state, record)?.address.addr(), record));
     let here: BTreeMap<Ipv4Addr, &SandboxRecord> = state.records().filter_map(on_mesh).collect();
     if here.is_empty() || !ingress.keeps_source {
         return Vec::new();
     }
-    let services = residents.services(&ingress.id).iter().filter(|service| may_be_near(service, family));
-    services.filter_map(|service| with_tasks(node, residents, service, &here, family)).collect()
+    let services = residents.services(&ingress.id).iter().filter(|service| can_bypass_balancer(service, family));
+    services.filter_map(|service| local_service(node, residents, service, &here, family)).collect()
 }
 
 /// The tasks that the balancer leaves to the host, by their addresses on the mesh's network.
-pub(super) fn left_to_host(state: &State, residents: &Residents<'_>, family: Family) -> BTreeSet<Ipv4Addr> {
-    let near = near(state, residents, family).into_iter();
+pub(super) fn tasks_served_by_host(state: &State, residents: &EndpointIndex<'_>, family: Family) -> BTreeSet<Ipv4Addr> {
+    let near = local_services(state, residents, family).into_iter();
     // With no remote tasks, the balancer only gets clients sent to it by rules from before a change.
     near.filter(|near| near.elsewhere > 0).flat_map(|near| near.tasks.into_keys()).collect()
 }
 
 /// Whether a service can use the fast path. Masquerading, client affinity, idle timeouts and least-connection balancing
 /// need the load balancer.
-fn may_be_near(service: &ServiceIntent, family: Family) -> bool {
-    let is_everywhere = |at: IpAddr| at.is_unspecified() && Family::of(at) == family;
+fn can_bypass_balancer(service: &ServiceIntent, family: Family) -> bool {
+    let is_everywhere = |at: IpAddr| at.is_unspecified() && Family::from_address(at) == family;
     let is_plain = |port: &PublishedPort| port.host_ip.is_none_or(is_everywhere) && !port.masquerade;
     let goes_round = service.balance == Balance::RoundRobin && service.idle_seconds.is_none();
     goes_round && !service.ports.is_empty() && service.ports.iter().all(is_plain)
 }
 
-fn with_tasks<'a>(
+fn local_service<'a>(
     node: &'a NodeRecord,
-    residents: &Residents<'a>,
+    residents: &EndpointIndex<'a>,
     service: &'a ServiceIntent,
     here: &BTreeMap<Ipv4Addr, &'a SandboxRecord>,
     family: Family,
-) -> Option<Near<'a>> {
-    let mut near = Near { service, tasks: BTreeMap::new(), elsewhere: 0 };
+) -> Option<LocalService<'a>> {
+    let mut near = LocalService { service, tasks: BTreeMap::new(), elsewhere: 0 };
     for task in residents.tasks(service).iter().filter(|task| task.serving) {
         if task.node_address != node.intent.data_path_address {
             near.elsewhere += 1;
@@ -77,7 +81,7 @@ fn with_tasks<'a>(
         }
         let record = *here.get(&task.address)?;
         // One that was made with other ports is reached at those, which only its own rules know.
-        let is_open = |port| door(record, port, family).is_some();
+        let is_open = |port| dnat_target(record, port, family).is_some();
         if !service.ports.iter().all(is_open) {
             return None;
         }
@@ -87,7 +91,7 @@ fn with_tasks<'a>(
 }
 
 /// Where the host reaches what a task serves at a published port.
-fn door(record: &SandboxRecord, port: &PublishedPort, family: Family) -> Option<(IpAddr, u16)> {
+fn dnat_target(record: &SandboxRecord, port: &PublishedPort, family: Family) -> Option<(IpAddr, u16)> {
     let is_it = |own: &&PublishedPort| (own.protocol, own.published) == (port.protocol, port.published);
     let target = record.intent.endpoints.iter().flat_map(|leg| &leg.published).find(is_it)?.target;
     let address = match family {
@@ -99,21 +103,27 @@ fn door(record: &SandboxRecord, port: &PublishedPort, family: Family) -> Option<
 
 /// The subnets of the tasks' own overlays. Replies to an external client with such an address would be routed into the
 /// overlay, so that client goes through the load balancer, whose return route works for any source.
-fn overlays(near: &Near<'_>, family: Family) -> BTreeSet<IpNet> {
+fn task_overlay_subnets(near: &LocalService<'_>, family: Family) -> BTreeSet<IpNet> {
     let legs = near.tasks.iter().flat_map(|(on_mesh, record)| {
         record.sandbox.endpoints.iter().filter(move |leg| leg.overlay && leg.address.addr() != *on_mesh)
     });
     legs.flat_map(mesh::subnets)
-        .filter(|subnet| Family::of(subnet.addr()) == family)
+        .filter(|subnet| Family::from_address(subnet.addr()) == family)
         .map(|subnet| subnet.trunc())
         .collect()
 }
 
 /// The host's chains for the ports of these services, and the maps that lead to them and on; `mesh` is the balancer. Ports that
 /// are `of_containers` stay theirs.
-pub(super) fn chains(near: &[Near<'_>], family: Family, mesh: IpAddr, of_containers: &Map) -> (Vec<Map>, Vec<Chain>) {
+pub(super) fn chains(
+    near: &[LocalService<'_>],
+    family: Family,
+    mesh: IpAddr,
+    of_containers: &Map,
+) -> (Vec<Map>, Vec<Chain>) {
     let data = if family == Family::Ipv4 { Data::AddressAndPort } else { Data::Ipv6AddressAndPort };
-    let (mut maps, mut chains) = (vec![Map::new(NEAR, &[Key::Protocol, Key::Port], Data::Verdict)], Vec::new());
+    let (mut maps, mut chains) =
+        (vec![Map::new(LOCAL_PORTS_MAP, &[Key::Protocol, Key::Port], Data::Verdict)], Vec::new());
     let taken: BTreeSet<&Vec<u8>> = of_containers.elements.iter().map(|(key, _)| key).collect();
     for (near, port) in near.iter().flat_map(|near| near.service.ports.iter().map(move |port| (near, port))) {
         let key = ruleset::port_key(port.protocol, port.published);
@@ -121,7 +131,7 @@ pub(super) fn chains(near: &[Near<'_>], family: Family, mesh: IpAddr, of_contain
             continue;
         }
         let name = format!("{}-{}", port.protocol, port.published);
-        let doors = near.tasks.values().filter_map(|record| door(record, port, family));
+        let doors = near.tasks.values().filter_map(|record| dnat_target(record, port, family));
         let others = std::iter::repeat_n((mesh, port.published), near.elsewhere);
         let mut numbered = Map::new(format!("__{name}"), &[Key::Number], data);
         for (number, (address, port)) in (0_u32..).zip(doors.chain(others)) {
@@ -133,7 +143,10 @@ pub(super) fn chains(near: &[Near<'_>], family: Family, mesh: IpAddr, of_contain
         maps[0].elements.push((key, Value::Verdict(Verdict::Jump(name.clone()))));
         maps.push(numbered);
         let around = |subnet| ruleset::rule([ruleset::source(subnet), ruleset::dnat(mesh, port.published)]);
-        chains.push(Chain::plain(name, overlays(near, family).into_iter().map(around).chain([choose]).collect()));
+        chains.push(Chain::plain(
+            name,
+            task_overlay_subnets(near, family).into_iter().map(around).chain([choose]).collect(),
+        ));
     }
     (maps, chains)
 }

@@ -24,11 +24,11 @@ use crate::model::results::Endpoint;
 use crate::model::ruleset;
 use crate::model::ruleset::Ruleset;
 use crate::model::ruleset::rule;
-use crate::model::{Family, Layer, Space, WayBack};
+use crate::model::{Family, Layer, NetnsState, ReturnRoute};
 use crate::state::{SandboxRecord, State};
 
 /// Of a task's namespace (Documentation/networking/ip-sysctl.rst).
-const SETTINGS: [(&str, &str); 4] = [
+const MESH_SYSCTLS: [(&str, &str); 4] = [
     // Connections, and what the kernel itself answers, go back by the mark that they came with.
     ("net/ipv4/tcp_fwmark_accept", "1"),
     ("net/ipv4/fwmark_reflect", "1"),
@@ -39,25 +39,25 @@ const SETTINGS: [(&str, &str); 4] = [
 ];
 
 /// The leg by which a sandbox is on the mesh's network.
-pub(super) fn leg<'a>(state: &State, record: &'a SandboxRecord) -> Option<&'a Endpoint> {
-    state.node.as_ref()?.mesh_leg(record)
+pub(super) fn ingress_endpoint<'a>(state: &State, record: &'a SandboxRecord) -> Option<&'a Endpoint> {
+    state.node.as_ref()?.ingress_endpoint(record)
 }
 
 /// Plans a return route through every node's load balancer, and the sysctls that make replies use them.
-pub(super) fn ways_back(state: &State, record: &SandboxRecord, space: &mut Space) {
-    let (Some(leg), Some(node)) = (leg(state, record), &state.node) else { return };
+pub(super) fn plan_return_routes(state: &State, record: &SandboxRecord, space: &mut NetnsState) {
+    let (Some(leg), Some(node)) = (ingress_endpoint(state, record), &state.node) else { return };
     let subnet = node.ingress().and_then(|ingress| state.ipv6_subnet(ingress)).filter(|_| leg.ipv6.is_some());
-    let beside = |entry: &Ipv4Addr| subnet.map(|subnet| IpAddr::from(ipv6::beside(subnet, *entry)));
+    let beside = |entry: &Ipv4Addr| subnet.map(|subnet| IpAddr::from(ipv6::embed_ipv4(subnet, *entry)));
     let entries = node.mesh_entries.iter().flat_map(|entry| std::iter::once((*entry).into()).chain(beside(entry)));
-    space.ways_back = entries.map(|entry| WayBack { link: leg.interface.clone(), entry }).collect();
-    space.sysctls.extend(SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    space.ways_back = entries.map(|entry| ReturnRoute { link: leg.interface.clone(), entry }).collect();
+    space.sysctls.extend(MESH_SYSCTLS.map(|(name, value)| (name.to_owned(), value.to_owned())));
     // Clients are anywhere: the way to them by the task's own routes is another one.
     space.sysctls.insert(format!("net/ipv4/conf/{}/rp_filter", leg.interface), "2".to_owned());
 }
 
 /// Whether a setting of a sandbox is one that the mesh needs.
-pub(super) fn needs(sysctl: &str) -> bool {
-    SETTINGS.iter().any(|(name, _)| *name == sysctl) || sysctl.ends_with("/rp_filter")
+pub(super) fn needs_sysctl(sysctl: &str) -> bool {
+    MESH_SYSCTLS.iter().any(|(name, _)| *name == sysctl) || sysctl.ends_with("/rp_filter")
 }
 
 /// A leg's addresses, with the lengths of their subnets.
@@ -66,9 +66,11 @@ pub(super) fn subnets(leg: &Endpoint) -> impl Iterator<Item = IpNet> {
 }
 
 /// On the ingress network a task is reachable only at published ports and cannot open connections.
-pub(super) fn rules(record: &SandboxRecord, leg: &Endpoint, ruleset: &mut Ruleset) {
-    let of = |leg: &Endpoint| leg.addresses().find(|address| Layer::from(Family::of(*address)) == ruleset.layer);
-    let Some(subnet) = subnets(leg).find(|subnet| Layer::from(Family::of(subnet.addr())) == ruleset.layer) else {
+pub(super) fn add_task_rules(record: &SandboxRecord, leg: &Endpoint, ruleset: &mut Ruleset) {
+    let of =
+        |leg: &Endpoint| leg.addresses().find(|address| Layer::from(Family::from_address(*address)) == ruleset.layer);
+    let Some(subnet) = subnets(leg).find(|subnet| Layer::from(Family::from_address(subnet.addr())) == ruleset.layer)
+    else {
         return;
     };
     let own = subnet.addr();
@@ -90,9 +92,11 @@ pub(super) fn rules(record: &SandboxRecord, leg: &Endpoint, ruleset: &mut Rulese
     let redirects = masked.chain(published().map(|port| rule([to(port), ruleset::dnat(door, port.target)]))).collect();
     // What is led to where it was addressed does not count as translated.
     let unchanged = over_udp().filter(|port| port.published == port.target).map(to);
-    let zone = rule([incoming(), vec![ruleset::load_end_of_sender(0), E::SetZone { word: 0 }]]);
-    let mark =
-        rule([incoming(), vec![ruleset::load_sender(0), E::SetMark { word: 0 }, E::SetConnectionMark { word: 0 }]]);
+    let zone = rule([incoming(), vec![ruleset::load_source_mac_suffix(0), E::SetZone { word: 0 }]]);
+    let mark = rule([
+        incoming(),
+        vec![ruleset::load_ipv4_from_source_mac(0), E::SetMark { word: 0 }, E::SetConnectionMark { word: 0 }],
+    ]);
     // The socket's mark is not enough: a socket in TIME_WAIT replies to the next client with the same port, which may
     // have come through another node and is stuck until it gets that reply.
     let restore = vec![
@@ -103,7 +107,7 @@ pub(super) fn rules(record: &SandboxRecord, leg: &Endpoint, ruleset: &mut Rulese
         let accepted = accepted.into_iter().map(|it| rule([it, ruleset::accept()]));
         accepted.chain([rule([transports(), ruleset::discard()])]).collect()
     };
-    let let_in = [ruleset::incoming_link(&leg.interface, false), ruleset::translated()];
+    let let_in = [ruleset::incoming_link(&leg.interface, false), ruleset::is_dnat()];
     let let_in = only(let_in.into_iter().chain(unchanged).collect());
     let let_out = only(vec![ruleset::outgoing_link(&leg.interface, false), ruleset::established()]);
     let no_way_through = vec![rule([incoming(), ruleset::discard()]), rule([outgoing(), ruleset::discard()])];

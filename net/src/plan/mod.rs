@@ -17,14 +17,14 @@ mod resolver;
 mod sandbox;
 mod vxlan_filter;
 
-pub(crate) use self::antispoof::guard;
-pub(crate) use self::container_rules::Share;
-pub(crate) use self::endpoint_index::Residents;
-pub(crate) use firewall::{GUARD, displaced, host_firewall, host_firewall_ipv6};
-pub(crate) use node::{balancer_place, masked_sources, node, overlays};
+pub(crate) use self::antispoof::add_antispoof_rules;
+pub(crate) use self::container_rules::ContainerRules;
+pub(crate) use self::endpoint_index::EndpointIndex;
+pub(crate) use firewall::{GUARD, displaced_mesh_ports, host_firewall, host_firewall_ipv6};
+pub(crate) use node::{balancer_namespace, masqueraded_sources, plan_node, plan_overlays};
 pub(crate) use sandbox::{
-    TRANSPORTS, bridge_name, bridges_in_use, inherit_forwarding, is_announced, leg_mtu, look_into, sandbox,
-    sandbox_firewall, sandbox_firewall_ipv6, transports_set, without_ipv6,
+    TRANSPORTS, add_sandbox_to_scope, bridge_name, bridges_in_use, disable_ipv6_sysctl, endpoint_mtu,
+    inherit_forwarding, is_announced, plan_sandbox, sandbox_firewall, sandbox_firewall_ipv6, transports_set,
 };
 
 use std::collections::BTreeSet;
@@ -32,17 +32,25 @@ use std::net::Ipv4Addr;
 
 use crate::model::ids::MacAddress;
 use crate::model::intent::OverlayIntent;
-use crate::model::{Link, LinkKind, Place, Plan, PortMode, Reach, Route, Scope};
+use crate::model::{Link, LinkKind, NetnsId, NetnsScope, Plan, PortMode, Route, Scope};
 
 /// One end of a pair of links to be planned.
-struct End<'a> {
-    place: Place,
+struct VethEnd<'a> {
+    place: NetnsId,
     name: &'a str,
 }
 
 /// Plans a veth pair: the outer end a bridge's port, the inner end the namespace's own.
-fn veth(plan: &mut Plan, outer: &End<'_>, bridge: &str, inner: &End<'_>, mac: MacAddress, mtu: u32, mode: PortMode) {
-    let peer_of = |end: &End<'_>| Some((end.place.clone(), end.name.to_owned()));
+fn plan_veth_pair(
+    plan: &mut Plan,
+    outer: &VethEnd<'_>,
+    bridge: &str,
+    inner: &VethEnd<'_>,
+    mac: MacAddress,
+    mtu: u32,
+    mode: PortMode,
+) {
+    let peer_of = |end: &VethEnd<'_>| Some((end.place.clone(), end.name.to_owned()));
     let port = Link {
         mtu: Some(mtu),
         master: Some(bridge.to_owned()),
@@ -51,35 +59,35 @@ fn veth(plan: &mut Plan, outer: &End<'_>, bridge: &str, inner: &End<'_>, mac: Ma
     };
     let own =
         Link { mac: Some(mac), mtu: Some(mtu), ..Link::new(LinkKind::Veth { peer: peer_of(outer), outer: false }) };
-    plan.space(&outer.place).links.insert(outer.name.to_owned(), port);
-    plan.space(&inner.place).links.insert(inner.name.to_owned(), own);
+    plan.namespace_mut(&outer.place).links.insert(outer.name.to_owned(), port);
+    plan.namespace_mut(&inner.place).links.insert(inner.name.to_owned(), own);
 }
 
 /// The loopback, and no IPv6 unless a link is to have it: addresses that nobody planned would be reachable past the rules.
-fn namespace_basics(plan: &mut Plan, place: &Place) {
-    let space = plan.space(place);
+fn plan_namespace_defaults(plan: &mut Plan, place: &NetnsId) {
+    let space = plan.namespace_mut(place);
     space.links.insert("lo".to_owned(), Link::new(LinkKind::Loopback));
     space.sysctls.insert("net/ipv6/conf/default/disable_ipv6".to_owned(), "1".to_owned());
 }
 
 /// On-link routes to an overlay's other subnets: all are reached over the same link.
-fn ways_to_subnets(network: &OverlayIntent, own: Ipv4Addr, link: &str) -> impl Iterator<Item = Route> {
+fn routes_to_other_subnets(network: &OverlayIntent, own: Ipv4Addr, link: &str) -> impl Iterator<Item = Route> {
     let others = network.subnets().map(|(subnet, _)| subnet).filter(move |subnet| !subnet.contains(&own));
     others.map(move |subnet| Route { destination: subnet.into(), gateway: None, link: link.to_owned() })
 }
 
 /// Adds a link of a shared namespace to the scope.
-pub(crate) fn look_at(scope: &mut Scope, place: &Place, link: &str) {
-    let fresh = || Reach::Links { names: BTreeSet::new(), firewall: false };
-    if let Reach::Links { names, .. } = scope.entry(place.clone()).or_insert_with(fresh) {
+pub(crate) fn add_link_to_scope(scope: &mut Scope, place: &NetnsId, link: &str) {
+    let fresh = || NetnsScope::Links { names: BTreeSet::new(), firewall: false };
+    if let NetnsScope::Links { names, .. } = scope.entry(place.clone()).or_insert_with(fresh) {
         names.insert(link.to_owned());
     }
 }
 
 /// Adds skep's table on the host to the scope.
-pub(crate) fn look_at_host_firewall(scope: &mut Scope) {
-    let fresh = || Reach::Links { names: BTreeSet::new(), firewall: true };
-    if let Reach::Links { firewall, .. } = scope.entry(Place::Host).or_insert_with(fresh) {
+pub(crate) fn add_host_firewall_to_scope(scope: &mut Scope) {
+    let fresh = || NetnsScope::Links { names: BTreeSet::new(), firewall: true };
+    if let NetnsScope::Links { firewall, .. } = scope.entry(NetnsId::Host).or_insert_with(fresh) {
         *firewall = true;
     }
 }

@@ -5,78 +5,86 @@ use std::net::IpAddr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use super::sandbox::{bridge, bridge_mtu, bridge_name, port_mode, sandbox};
-use super::{End, Residents, local_ingress, look_at, mesh, namespace_basics, veth, ways_to_subnets};
+use super::sandbox::{bridge_mtu, bridge_name, plan_bridge, plan_sandbox, port_mode};
+use super::{
+    EndpointIndex, VethEnd, add_link_to_scope, local_ingress, mesh, plan_namespace_defaults, plan_veth_pair,
+    routes_to_other_subnets,
+};
 use crate::error::Result;
 use crate::kernel::xfrm;
 use crate::model::ids::{NetworkId, SandboxId};
 use crate::model::intent::OverlayIntent;
-use crate::model::{Family, Link, LinkKind, Place, Plan, PortMode, Reach, Route, Scope, Sealing};
+use crate::model::{Family, IpsecState, Link, LinkKind, NetnsId, NetnsScope, Plan, PortMode, Route, Scope};
 use crate::model::{ipv6, names};
-use crate::plan::balance::{Balancing, Virtual, arrange_ipv6, load_balancer};
+use crate::plan::balance::{BalancerConfig, VirtualService, add_ipv6_balancing, load_balancer};
 use crate::state::{NodeRecord, State};
 
 /// Adds all overlays of the node and the sandboxes in `present`, so that anything other programs removed from them is
 /// restored.
-pub(crate) fn node(state: &State, present: &BTreeSet<SandboxId>, plan: &mut Plan, scope: &mut Scope) -> Result<()> {
-    plan.space(&Place::Host).sealing = Some(sealing(state.node.as_deref()));
+pub(crate) fn plan_node(
+    state: &State,
+    present: &BTreeSet<SandboxId>,
+    plan: &mut Plan,
+    scope: &mut Scope,
+) -> Result<()> {
+    plan.namespace_mut(&NetnsId::Host).sealing = Some(desired_ipsec(state.node.as_deref()));
     add_overlays(state, |_| true, plan, scope);
     for record in state.records().filter(|record| present.contains(&record.intent.id)) {
         if record.sandbox.endpoints.iter().all(|leg| !leg.overlay || state.overlay(&leg.network).is_ok()) {
-            sandbox(state, record, plan, scope)?;
+            plan_sandbox(state, record, plan, scope)?;
             // Others are made once, at connect: the container may have changed its own since.
-            let space = plan.space(&Place::Named(names::sandbox_namespace(&record.intent.id)));
-            space.sysctls.retain(|name, _| mesh::needs(name) || name.ends_with("/disable_ipv6"));
+            let space = plan.namespace_mut(&NetnsId::Named(names::sandbox_namespace(&record.intent.id)));
+            space.sysctls.retain(|name, _| mesh::needs_sysctl(name) || name.ends_with("/disable_ipv6"));
         }
     }
     Ok(())
 }
 
 /// The namespaces of some overlays and of their balancers, without the containers on them.
-pub(crate) fn overlays(state: &State, networks: &BTreeSet<NetworkId>) -> Plan {
+pub(crate) fn plan_overlays(state: &State, networks: &BTreeSet<NetworkId>) -> Plan {
     let mut plan = Plan::default();
     add_overlays(state, |id| networks.contains(id), &mut plan, &mut Scope::new());
-    plan.places.remove(&Place::Host);
+    plan.places.remove(&NetnsId::Host);
     plan
 }
 
 fn add_overlays(state: &State, is_meant: impl Fn(&NetworkId) -> bool, plan: &mut Plan, scope: &mut Scope) {
     let Some(node) = &state.node else { return };
-    let residents = Residents::new(&node.intent);
+    let residents = EndpointIndex::new(&node.intent);
     for network in node.intent.networks.iter().filter(|network| is_meant(&network.id)) {
-        overlay(state, node, &residents, network, plan, scope);
+        plan_overlay(state, node, &residents, network, plan, scope);
         if network.lb_address.is_some() {
-            balancer(state, &residents, network, plan, scope);
+            plan_balancer(state, &residents, network, plan, scope);
         }
     }
 }
 
 /// The IPsec state for the node's peers; empty without an encrypted overlay.
-fn sealing(node: Option<&NodeRecord>) -> Sealing {
+fn desired_ipsec(node: Option<&NodeRecord>) -> IpsecState {
     let encrypts = |node: &&NodeRecord| node.intent.networks.iter().any(|network| network.encrypted);
     match node.filter(encrypts) {
         Some(NodeRecord { intent, inner_address, .. }) => {
             let own = intent.data_path_address;
-            xfrm::sealing(own, inner_address.unwrap_or(own), intent.data_path_port, intent.sealed.as_deref())
+            xfrm::desired_state(own, inner_address.unwrap_or(own), intent.data_path_port, intent.sealed.as_deref())
         }
-        None => Sealing { complete: true, ..Sealing::default() },
+        None => IpsecState { complete: true, ..IpsecState::default() },
     }
 }
 
 /// Plans the overlay's namespace: a bridge, the VXLAN link, and neighbour and FDB entries for remote endpoints.
-fn overlay(
+fn plan_overlay(
     state: &State,
     node: &NodeRecord,
-    residents: &Residents<'_>,
+    residents: &EndpointIndex<'_>,
     network: &OverlayIntent,
     plan: &mut Plan,
     scope: &mut Scope,
 ) {
-    let place = state.overlay_place(&network.id);
-    scope.insert(place.clone(), Reach::Whole);
-    namespace_basics(plan, &place);
+    let place = state.overlay_namespace(&network.id);
+    scope.insert(place.clone(), NetnsScope::Whole);
+    plan_namespace_defaults(plan, &place);
     let mtu = node.mtu(network);
-    let space = plan.space(&place);
+    let space = plan.namespace_mut(&place);
     // By the sender's MAC address, the mesh's tasks know over which balancer a client came in.
     let own = network.lb_address.filter(|_| network.ingress).unwrap_or(network.gateway);
     let bridge = Link { mac: Some(names::mac_of(own)), mtu: Some(mtu), ..Link::new(LinkKind::Bridge) };
@@ -108,7 +116,7 @@ fn overlay(
             continue;
         }
         let mac = names::mac_of(endpoint.address);
-        let ipv6 = ipv6_subnet.map(|subnet| IpAddr::from(ipv6::beside(subnet, endpoint.address)));
+        let ipv6 = ipv6_subnet.map(|subnet| IpAddr::from(ipv6::embed_ipv4(subnet, endpoint.address)));
         for address in std::iter::once(IpAddr::from(endpoint.address)).chain(ipv6) {
             space.neighbours.insert((names::OVERLAY_VXLAN.to_owned(), address), mac);
         }
@@ -117,31 +125,45 @@ fn overlay(
 }
 
 /// Where an overlay is balanced.
-pub(crate) fn balancer_place(network: &OverlayIntent) -> Place {
+pub(crate) fn balancer_namespace(network: &OverlayIntent) -> NetnsId {
     let name = if network.ingress { names::INGRESS_SANDBOX.to_owned() } else { names::balancer_namespace(&network.id) };
-    Place::Named(name)
+    NetnsId::Named(name)
 }
 
 /// What holds an overlay's virtual addresses: a namespace of its own, `lb_…`, or the bridge of the mesh's network itself.
-fn balancer(state: &State, residents: &Residents<'_>, network: &OverlayIntent, plan: &mut Plan, scope: &mut Scope) {
+fn plan_balancer(
+    state: &State,
+    residents: &EndpointIndex<'_>,
+    network: &OverlayIntent,
+    plan: &mut Plan,
+    scope: &mut Scope,
+) {
     let (Some(own), Some(node)) = (network.lb_address, &state.node) else { return };
-    let place = balancer_place(network);
-    scope.insert(place.clone(), Reach::Whole);
-    namespace_basics(plan, &place);
+    let place = balancer_namespace(network);
+    scope.insert(place.clone(), NetnsScope::Whole);
+    plan_namespace_defaults(plan, &place);
     let link = if network.ingress { names::OVERLAY_BRIDGE } else { "eth0" };
     if !network.ingress {
         let port = names::veth("balancer", network.id.as_str());
-        let outer = End { place: state.overlay_place(&network.id), name: &port };
-        let inner = End { place: place.clone(), name: link };
-        veth(plan, &outer, names::OVERLAY_BRIDGE, &inner, names::mac_of(own), node.mtu(network), PortMode::default());
+        let outer = VethEnd { place: state.overlay_namespace(&network.id), name: &port };
+        let inner = VethEnd { place: place.clone(), name: link };
+        plan_veth_pair(
+            plan,
+            &outer,
+            names::OVERLAY_BRIDGE,
+            &inner,
+            names::mac_of(own),
+            node.mtu(network),
+            PortMode::default(),
+        );
         let length = network.subnet_of(own).map_or(network.subnet, |(subnet, _)| subnet).prefix_len();
         let address = Ipv4Net::new(own, length).map(|address| (link.to_owned(), address.into()));
-        let space = plan.space(&place);
+        let space = plan.namespace_mut(&place);
         space.addresses.extend(address);
-        space.routes.extend(ways_to_subnets(network, own, link));
+        space.routes.extend(routes_to_other_subnets(network, own, link));
     }
-    let space = plan.space(&place);
-    let balance = |family| balancing(state, node, residents, network, family);
+    let space = plan.namespace_mut(&place);
+    let balance = |family| balancer_config(state, node, residents, network, family);
     let balancing = balance(Family::Ipv4);
     for service in &balancing.services {
         space.addresses.extend(service.vip.map(|vip| (link.to_owned(), Ipv4Net::from(vip).into())));
@@ -168,30 +190,30 @@ fn balancer(state: &State, residents: &Residents<'_>, network: &OverlayIntent, p
     {
         for address in balancing.services.iter().filter_map(|service| service.vip).chain([own]) {
             let length = if address == own { subnet.prefix_len() } else { 128 };
-            let address = Ipv6Net::new(ipv6::beside(subnet, address), length).unwrap_or_default();
+            let address = Ipv6Net::new(ipv6::embed_ipv4(subnet, address), length).unwrap_or_default();
             space.addresses.insert((link.to_owned(), address.into()));
         }
         space.sysctls.insert("net/ipv6/conf/all/forwarding".to_owned(), "1".to_owned());
         for setting in ["disable_ipv6", "accept_ra"] {
             space.sysctls.insert(format!("net/ipv6/conf/{link}/{setting}"), "0".to_owned());
         }
-        arrange_ipv6(&balance(Family::Ipv6), subnet, space);
+        add_ipv6_balancing(&balance(Family::Ipv6), subnet, space);
     }
     if network.ingress {
-        mesh_entry(state, node, &place, plan, scope);
+        plan_mesh_entry(state, node, &place, plan, scope);
     }
 }
 
 /// The mesh's leg on the gateway bridge, where the host sends what arrives at published ports.
-fn mesh_entry(state: &State, node: &NodeRecord, place: &Place, plan: &mut Plan, scope: &mut Scope) {
+fn plan_mesh_entry(state: &State, node: &NodeRecord, place: &NetnsId, plan: &mut Plan, scope: &mut Scope) {
     let Some((gateway_bridge, address)) = state.gateway_bridge().zip(node.ingress_gateway_address) else { return };
-    bridge(state, gateway_bridge, plan, scope);
+    plan_bridge(state, gateway_bridge, plan, scope);
     let port = names::veth("ingress", gateway_bridge.id.as_str());
-    look_at(scope, &Place::Host, &port);
-    let outer = End { place: Place::Host, name: &port };
-    let inner = End { place: place.clone(), name: MESH_ENTRY };
+    add_link_to_scope(scope, &NetnsId::Host, &port);
+    let outer = VethEnd { place: NetnsId::Host, name: &port };
+    let inner = VethEnd { place: place.clone(), name: MESH_ENTRY };
     let mtu = bridge_mtu(state, gateway_bridge);
-    veth(
+    plan_veth_pair(
         plan,
         &outer,
         &bridge_name(gateway_bridge),
@@ -200,7 +222,7 @@ fn mesh_entry(state: &State, node: &NodeRecord, place: &Place, plan: &mut Plan, 
         mtu,
         port_mode(state, gateway_bridge),
     );
-    let space = plan.space(place);
+    let space = plan.namespace_mut(place);
     if let Some(subnet) = gateway_bridge.subnet
         && let Ok(address) = Ipv4Net::new(address, subnet.prefix_len())
     {
@@ -223,15 +245,15 @@ fn mesh_entry(state: &State, node: &NodeRecord, place: &Place, plan: &mut Plan, 
 /// The mesh's interface on the gateway bridge.
 const MESH_ENTRY: &str = "eth1";
 
-fn balancing(
+fn balancer_config(
     state: &State,
     node: &NodeRecord,
-    residents: &Residents<'_>,
+    residents: &EndpointIndex<'_>,
     network: &OverlayIntent,
     family: Family,
-) -> Balancing {
+) -> BalancerConfig {
     let left_to_host =
-        if network.ingress { local_ingress::left_to_host(state, residents, family) } else { BTreeSet::new() };
+        if network.ingress { local_ingress::tasks_served_by_host(state, residents, family) } else { BTreeSet::new() };
     let mut services = Vec::new();
     for service in residents.services(&network.id) {
         let Some(mark) = node.mark(service) else { continue };
@@ -240,7 +262,7 @@ fn balancing(
         }
         // What neither serves nor ends what it has is not there: its node is down, say.
         let tasks = residents.tasks(service).iter().filter(|task| task.serving || task.draining);
-        services.push(Virtual {
+        services.push(VirtualService {
             mark,
             vip: service.vip,
             balance: service.balance,
@@ -258,11 +280,11 @@ fn balancing(
         });
     }
     services.sort_by_key(|service| service.mark);
-    Balancing {
+    BalancerConfig {
         subnets: network.subnets().map(|(subnet, _)| subnet).collect(),
         own: network.lb_address.unwrap_or(network.gateway),
         entry: network.ingress.then(|| MESH_ENTRY.to_owned()),
-        masked: masked_sources(state, network),
+        masked: masqueraded_sources(state, network),
         services,
         delays_reuse: state.kernel.delays_reuse,
     }
@@ -270,7 +292,7 @@ fn balancing(
 
 /// The networks of clients that appear as the balancer at every port; `None`: all do. Those on the mesh's own network are answered
 /// there, and those on the gateway bridge have the same addresses on every node.
-pub(crate) fn masked_sources(state: &State, network: &OverlayIntent) -> Option<Vec<IpNet>> {
+pub(crate) fn masqueraded_sources(state: &State, network: &OverlayIntent) -> Option<Vec<IpNet>> {
     network.keeps_source.then(|| {
         let bridge = state.gateway_bridge();
         let ipv4 = std::iter::once(network.subnet).chain(bridge.and_then(|bridge| bridge.subnet));

@@ -22,12 +22,12 @@ use crate::model::ipv6::Ipv6Pool;
 use crate::model::names;
 use crate::model::results::Backend;
 use crate::model::{Family, Route};
-use crate::node::Excerpt;
+use crate::node::PartialPlan;
 use crate::plan::resolve;
 use crate::reconcile::apply;
 use crate::reconcile::diff::diff;
 use crate::reconcile::diff::tests::{Model, extras};
-use crate::state::{self, Kernel, NodeRecord, SandboxRecord, State, Treatment};
+use crate::state::{self, FamilySettings, Kernel, NodeRecord, SandboxRecord, State};
 
 const OVERLAYS: [&str; 3] = ["ingress", "app", "back"];
 const SERVICES: [&str; 3] = ["web", "db", "cache"];
@@ -102,15 +102,15 @@ fn intent_of(choices: &mut Choices<'_>) -> NodeIntent {
     intent
 }
 
-fn treatment(choices: &mut Choices<'_>) -> Treatment {
-    Treatment { filters_bridged: choices.mostly(2), forwards_for_us: choices.mostly(2) }
+fn treatment(choices: &mut Choices<'_>) -> FamilySettings {
+    FamilySettings { filters_bridged: choices.mostly(2), forwards_for_us: choices.mostly(2) }
 }
 
 /// A valid state of everything on a node; `before` is the one it follows.
 fn state_of(octets: &[u8], before: Option<&State>) -> State {
     let mut choices = Choices(octets.iter());
     let mut networks = [local("one", "172.17.0.0/16"), local(names::GATEWAY_BRIDGE, "172.18.0.0/16")];
-    networks[0].ipv6 = Some(Ipv6Pool::default().settle("0123456789", &[]).unwrap());
+    networks[0].ipv6 = Some(Ipv6Pool::default().with_defaults("0123456789", &[]).unwrap());
     let mut state = State {
         networks: networks.into_iter().map(|network| (network.id.clone(), network)).collect(),
         kernel: Kernel {
@@ -176,10 +176,10 @@ fn state_of(octets: &[u8], before: Option<&State>) -> State {
 fn plan_of(state: &State) -> Plan {
     let (mut plan, mut scope) = (Plan::default(), Scope::new());
     let present = state.sandboxes.keys().cloned().collect();
-    node(state, &present, &mut plan, &mut scope).unwrap();
-    look_at_host_firewall(&mut scope);
-    plan.space(&Place::Host).firewall = host_firewall(state);
-    plan.space(&Place::Host).firewall_ipv6 = host_firewall_ipv6(state);
+    plan_node(state, &present, &mut plan, &mut scope).unwrap();
+    add_host_firewall_to_scope(&mut scope);
+    plan.namespace_mut(&NetnsId::Host).firewall = host_firewall(state);
+    plan.namespace_mut(&NetnsId::Host).firewall_ipv6 = host_firewall_ipv6(state);
     for place in plan.places.keys() {
         assert!(scope.contains_key(place), "{place} is planned and not looked at");
     }
@@ -226,8 +226,9 @@ fn contradictions(plan: &Plan) -> Vec<String> {
             check(map.data != Data::Ipv6AddressAndPort, format!("the values of {} are too long for RHEL 8", map.name));
         }
         for family in Family::ALL {
-            let is_way_out =
-                |route: &&Route| route.destination.prefix_len() == 0 && Family::of(route.destination.addr()) == family;
+            let is_way_out = |route: &&Route| {
+                route.destination.prefix_len() == 0 && Family::from_address(route.destination.addr()) == family
+            };
             check(space.routes.iter().filter(is_way_out).count() <= 1, "there are two ways out".to_owned());
         }
     }
@@ -245,8 +246,8 @@ fn neighbouring(octets: &[u8], other: &[u8], kept: &[u8]) -> (State, State) {
     let is_new = |service: &&Arc<ServiceIntent>| intent.service(&service.network, &service.id).is_none();
     let new: Vec<_> = other.services.iter().filter(is_new).cloned().collect();
     intent.services.extend(new);
-    let intent = intent.without_strays(Some(&record.intent));
-    assert_eq!(intent, intent.without_strays(None));
+    let intent = intent.without_orphans(Some(&record.intent));
+    assert_eq!(intent, intent.without_orphans(None));
     assert_eq!(intent.validate_since(Some(&record.intent)).is_ok(), intent.validate().is_ok());
     let marks = state::assign_marks(Some(&record), &intent.services);
     let node = Some(Arc::new(NodeRecord { intent, marks, ..NodeRecord::clone(&record) }));
@@ -261,26 +262,26 @@ fn neighbouring(octets: &[u8], other: &[u8], kept: &[u8]) -> (State, State) {
 
 /// Whether there were operations of an excerpt. They have to reach the whole plan, and its names the whole file.
 fn follows_its_excerpt(before: &State, after: &State) -> bool {
-    let excerpt = Excerpt::of(before, after).unwrap();
+    let excerpt = PartialPlan::between(before, after).unwrap();
     for network in &after.node.as_ref().unwrap().intent.networks {
         let names = |state: &State| {
-            let residents = Residents::new(&state.node.as_ref().unwrap().intent);
-            dns_records::overlay(&residents, network, state.ipv6_subnet(network))
+            let residents = EndpointIndex::new(&state.node.as_ref().unwrap().intent);
+            dns_records::overlay_records(&residents, network, state.ipv6_subnet(network))
         };
         let services = &after.node.as_ref().unwrap().intent.services;
-        let stays = |name: &str| dns_records::is_of(services, &network.id, name);
+        let stays = |name: &str| dns_records::is_service_name(services, &network.id, name);
         let mut file = names(before);
-        file.exchange(&names(&excerpt.before), &names(&excerpt.after), stays);
+        file.replace_records(&names(&excerpt.before), &names(&excerpt.after), stays);
         assert_eq!(file, names(after));
     }
     let Some(ops) = excerpt.operations() else { return false };
     // The containers have come and gone by themselves.
     let mut model = Model(plan_of(&State { node: before.node.clone(), ..after.clone() }));
-    let mesh = Place::Named(names::INGRESS_SANDBOX.to_owned());
+    let mesh = NetnsId::Named(names::INGRESS_SANDBOX.to_owned());
     if let Some((now, then)) = model.0.places.get_mut(&mesh).zip(plan_of(before).places.remove(&mesh)) {
         (now.firewall, now.firewall_ipv6, now.services) = (then.firewall, then.firewall_ipv6, then.services);
     }
-    apply::up(&mut model, &ops).unwrap();
+    apply::execute_until_error(&mut model, &ops).unwrap();
     assert_eq!(diff(&model.0, &plan_of(after)), vec![]);
     !ops.is_empty()
 }
@@ -301,19 +302,21 @@ fn comes_and_goes_by_its_share(with: &State, record: &Arc<SandboxRecord>) -> boo
     let shared = |state: &State| {
         let mut plan = Plan::default();
         for network in &state.node.as_ref().unwrap().intent.networks {
-            plan.space(&state.overlay_place(&network.id));
+            plan.namespace_mut(&state.overlay_namespace(&network.id));
         }
-        let host = plan.space(&Place::Host);
+        let host = plan.namespace_mut(&NetnsId::Host);
         (host.firewall, host.firewall_ipv6) = (host_firewall(state), host_firewall_ipv6(state));
-        guard(state, &mut plan);
+        add_antispoof_rules(state, &mut plan);
         plan
     };
-    let Some(share) = Share::of(with, record, with.sandboxes.values().cloned()) else { return false };
+    let Some(share) = ContainerRules::for_container(with, record, with.sandboxes.values().cloned()) else {
+        return false;
+    };
     let mut without = with.clone();
     without.sandboxes.remove(&record.intent.id);
     let mut model = Model(shared(&without));
     for (ops, reached) in [(share.add(), with), (share.remove(), &without)] {
-        apply::up(&mut model, &ops).unwrap();
+        apply::execute_until_error(&mut model, &ops).unwrap();
         assert_eq!(diff(&model.0, &shared(reached)), vec![]);
     }
     !share.add().is_empty()
@@ -353,12 +356,12 @@ proptest! {
         let after = state_of(&to, Some(&before));
         let (from, to) = (plan_of(&before), plan_of(&after));
         let mut model = Model(Plan::default());
-        model.0.space(&Place::Host);
+        model.0.namespace_mut(&NetnsId::Host);
         let ops = diff(&model.0, &from);
-        apply::up(&mut model, &ops).unwrap();
+        apply::execute_until_error(&mut model, &ops).unwrap();
         prop_assert_eq!(diff(&model.0, &from), vec![]);
         let ops = diff(&model.0, &to);
-        apply::up(&mut model, &ops).unwrap();
+        apply::execute_until_error(&mut model, &ops).unwrap();
         prop_assert_eq!(diff(&model.0, &to), vec![]);
         prop_assert_eq!(extras(&model.0, &to), Vec::<String>::new());
     }

@@ -16,7 +16,7 @@ use crate::model::intent::{EndpointIntent, NetworkRef, OverlayIntent, PortMappin
 use crate::model::network::{NetworkDefinition, NetworkDriver};
 use crate::model::results::{Endpoint, Ipv6Leg, Sandbox};
 use crate::model::{ipam, ipv6, names};
-use crate::plan::leg_mtu;
+use crate::plan::endpoint_mtu;
 use crate::ports;
 use crate::state::options::{GatewayMode, interface_prefix};
 use crate::state::{SandboxRecord, State};
@@ -50,25 +50,26 @@ pub(crate) fn resolve(
     }
     wanted.retain(|endpoint| !is_null(state, endpoint));
     // As docker's tasks have them: their own networks, then the mesh, then the way out.
-    wanted.sort_by_key(|endpoint| rank(state, endpoint));
+    wanted.sort_by_key(|endpoint| endpoint_order(state, endpoint));
     let mut endpoints: Vec<Endpoint> = Vec::new();
     for endpoint in &wanted {
         let before = previous
             .and_then(|record| record.sandbox.endpoints.iter().find(|leg| leg.network == *endpoint.network.id()));
-        endpoints.push(leg(state, endpoint, before)?);
+        endpoints.push(resolve_endpoint(state, endpoint, before)?);
     }
-    refuse_overlaps(state, &endpoints)?;
-    refuse_same_names(intent, &endpoints)?;
+    reject_overlapping_subnets(state, &endpoints)?;
+    reject_duplicate_interfaces(intent, &endpoints)?;
     choose_ipv6_gateway(state, &wanted, &mut endpoints);
     name_interfaces(state, &mut endpoints, previous);
     choose_gateway(state, &wanted, &mut endpoints);
     let way_out =
-        endpoints.iter().find(|leg| leg.default_route).or_else(|| endpoints.iter().find(|leg| leg.leads_out()));
+        endpoints.iter().find(|leg| leg.default_route).or_else(|| endpoints.iter().find(|leg| leg.has_default_route()));
     let way_out = way_out.and_then(|leg| state.networks.get(&leg.network));
-    let binding = way_out.and_then(NetworkDefinition::binding).or_else(|| ipv4_alone(&endpoints));
+    let binding = way_out.and_then(NetworkDefinition::default_host_binding).or_else(|| ipv4_only_binding(&endpoints));
     // There, clients ask the container itself.
-    let is_routed =
-        |host: IpAddr| way_out.is_some_and(|network| network.gateway_mode(Family::of(host)) == GatewayMode::Routed);
+    let is_routed = |host: IpAddr| {
+        way_out.is_some_and(|network| network.gateway_mode(Family::from_address(host)) == GatewayMode::Routed)
+    };
     let held = previous.map(|record| record.sandbox.ports.as_slice()).unwrap_or_default();
     Ok(Sandbox {
         id: intent.id.clone(),
@@ -79,7 +80,14 @@ pub(crate) fn resolve(
             true => Vec::new(),
             false => {
                 let families = published_families(&endpoints);
-                ports::allocate(state, intent, &bound_to(&intent.ports, binding), &families, is_routed, held)?
+                ports::allocate(
+                    state,
+                    intent,
+                    &with_default_binding(&intent.ports, binding),
+                    &families,
+                    is_routed,
+                    held,
+                )?
             }
         },
         endpoints,
@@ -96,19 +104,19 @@ fn published_families(endpoints: &[Endpoint]) -> Vec<Family> {
 
 /// Returns 0.0.0.0 if only IPv4 has a default route. An internal network admits no clients that are DNATed to it over
 /// IPv6; without such rules they are proxied instead ([`crate::Doors`]).
-fn ipv4_alone(endpoints: &[Endpoint]) -> Option<IpAddr> {
+fn ipv4_only_binding(endpoints: &[Endpoint]) -> Option<IpAddr> {
     let over_ipv4 = endpoints.iter().any(|leg| leg.is_bridged() && leg.default_route);
     let over_ipv6 = endpoints.iter().filter_map(|leg| leg.ipv6.as_ref()).any(|leg| leg.default_route);
     (over_ipv4 && !over_ipv6).then_some(IpAddr::V4(Ipv4Addr::UNSPECIFIED))
 }
 
 /// Ports that name no host address are published on the one that their network has for them.
-fn bound_to(ports: &[PortMapping], binding: Option<IpAddr>) -> Vec<PortMapping> {
+fn with_default_binding(ports: &[PortMapping], binding: Option<IpAddr>) -> Vec<PortMapping> {
     ports.iter().map(|port| PortMapping { host_ip: port.host_ip.or(binding), ..port.clone() }).collect()
 }
 
 /// Of two legs with addresses in common, the kernel would take one for what is meant for the other.
-fn refuse_overlaps(state: &State, endpoints: &[Endpoint]) -> Result<()> {
+fn reject_overlapping_subnets(state: &State, endpoints: &[Endpoint]) -> Result<()> {
     let mut reached: Vec<(&Endpoint, Ipv4Net)> = Vec::new();
     for leg in endpoints {
         let subnets: Vec<Ipv4Net> = match state.overlay(&leg.network) {
@@ -131,7 +139,7 @@ fn refuse_overlaps(state: &State, endpoints: &[Endpoint]) -> Result<()> {
 }
 
 /// A name that is asked for may be another leg's already.
-fn refuse_same_names(intent: &SandboxIntent, endpoints: &[Endpoint]) -> Result<()> {
+fn reject_duplicate_interfaces(intent: &SandboxIntent, endpoints: &[Endpoint]) -> Result<()> {
     let mut taken = BTreeSet::new();
     let mut names = endpoints.iter().map(|leg| leg.interface.as_str()).filter(|name| !name.is_empty());
     match names.find(|name| !taken.insert(*name)) {
@@ -151,7 +159,7 @@ fn is_null(state: &State, endpoint: &EndpointIntent) -> bool {
     network.is_some_and(|network| network.driver == NetworkDriver::Null)
 }
 
-fn rank(state: &State, endpoint: &EndpointIntent) -> u8 {
+fn endpoint_order(state: &State, endpoint: &EndpointIntent) -> u8 {
     match &endpoint.network {
         NetworkRef::Local(id) => match state.networks.get(id) {
             Some(network) if network.name == names::GATEWAY_BRIDGE => 2,
@@ -164,7 +172,7 @@ fn rank(state: &State, endpoint: &EndpointIntent) -> u8 {
     }
 }
 
-fn leg(state: &State, intent: &EndpointIntent, before: Option<&Endpoint>) -> Result<Endpoint> {
+fn resolve_endpoint(state: &State, intent: &EndpointIntent, before: Option<&Endpoint>) -> Result<Endpoint> {
     let mut parent = None;
     let ipv6;
     let (network_name, overlay, subnet, address, gateway, mtu) = match &intent.network {
@@ -185,7 +193,7 @@ fn leg(state: &State, intent: &EndpointIntent, before: Option<&Endpoint>) -> Res
                 return Err(Error::AddressUnavailable { address, network, reason });
             }
             ipv6 = state.ipv6_subnet(network).map(|subnet| Ipv6Leg {
-                address: Ipv6Net::new(ipv6::beside(subnet, address), subnet.prefix_len()).unwrap_or_default(),
+                address: Ipv6Net::new(ipv6::embed_ipv4(subnet, address), subnet.prefix_len()).unwrap_or_default(),
                 gateway: None,
                 default_route: false,
             });
@@ -195,8 +203,9 @@ fn leg(state: &State, intent: &EndpointIntent, before: Option<&Endpoint>) -> Res
             let network = state.local(id)?;
             let (subnet, address) = local_address(state, network, intent, before)?;
             parent.clone_from(&network.parent);
-            ipv6 = ipv6_leg(state, network, intent, before)?;
-            let mtu = before.filter(|_| network.mtu.is_none()).map_or_else(|| leg_mtu(state, network), |leg| leg.mtu);
+            ipv6 = resolve_endpoint_ipv6(state, network, intent, before)?;
+            let mtu =
+                before.filter(|_| network.mtu.is_none()).map_or_else(|| endpoint_mtu(state, network), |leg| leg.mtu);
             (network.name.clone(), false, subnet, address, network.gateway, mtu)
         }
     };
@@ -211,7 +220,7 @@ fn leg(state: &State, intent: &EndpointIntent, before: Option<&Endpoint>) -> Res
     };
     let mac = intent.mac.unwrap_or_else(mac);
     if intent.mac.is_some() && before.is_none() {
-        refuse_taken_mac(state, intent.network.id(), mac)?;
+        reject_duplicate_mac(state, intent.network.id(), mac)?;
     }
     Ok(Endpoint {
         network: intent.network.id().clone(),
@@ -230,7 +239,7 @@ fn leg(state: &State, intent: &EndpointIntent, before: Option<&Endpoint>) -> Res
 }
 
 /// Of two containers with one MAC address, a bridge would lead to the one that has spoken last.
-fn refuse_taken_mac(state: &State, network: &NetworkId, mac: MacAddress) -> Result<()> {
+fn reject_duplicate_mac(state: &State, network: &NetworkId, mac: MacAddress) -> Result<()> {
     let mut legs = state.records().flat_map(|record| record.sandbox.endpoints.iter().map(move |leg| (record, leg)));
     let Some((other, leg)) = legs.find(|(_, leg)| leg.network == *network && leg.mac == mac) else { return Ok(()) };
     Err(Error::MacTaken { mac, network: leg.network_name.clone(), container: other.intent.name.clone() })
@@ -284,7 +293,7 @@ fn local_address(
 }
 
 /// The IPv6 side of a leg on a network that has one.
-fn ipv6_leg(
+fn resolve_endpoint_ipv6(
     state: &State,
     network: &NetworkDefinition,
     intent: &EndpointIntent,
@@ -331,20 +340,22 @@ fn name_interfaces(state: &State, endpoints: &mut [Endpoint], previous: Option<&
 }
 
 fn choose_gateway(state: &State, wanted: &[EndpointIntent], endpoints: &mut [Endpoint]) {
-    if let Some(leg) = way_out(state, wanted, endpoints, |leg| leg.ipv4().is_some()) {
+    if let Some(leg) = default_route_endpoint(state, wanted, endpoints, |leg| leg.ipv4().is_some()) {
         leg.default_route = true;
     }
 }
 
 /// Of those that have IPv6 at all.
 fn choose_ipv6_gateway(state: &State, wanted: &[EndpointIntent], endpoints: &mut [Endpoint]) {
-    if let Some(leg) = way_out(state, wanted, endpoints, |leg| leg.ipv6.is_some()).and_then(|leg| leg.ipv6.as_mut()) {
+    if let Some(leg) =
+        default_route_endpoint(state, wanted, endpoints, |leg| leg.ipv6.is_some()).and_then(|leg| leg.ipv6.as_mut())
+    {
         leg.default_route = true;
     }
 }
 
 /// The leg of the highest priority that leads out.
-fn way_out<'a>(
+fn default_route_endpoint<'a>(
     state: &State,
     wanted: &[EndpointIntent],
     endpoints: &'a mut [Endpoint],

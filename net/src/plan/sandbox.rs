@@ -6,7 +6,9 @@ use std::net::{IpAddr, Ipv6Addr};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use skep_common::PortProtocol;
 
-use super::{End, look_at, mesh, namespace_basics, resolver, veth, ways_to_subnets};
+use super::{
+    VethEnd, add_link_to_scope, mesh, plan_namespace_defaults, plan_veth_pair, resolver, routes_to_other_subnets,
+};
 use crate::error::Result;
 use crate::host::ip_forward::{FORWARDING, FORWARDING_IPV6};
 use crate::kernel::nft::{Data, Key, Map};
@@ -17,7 +19,7 @@ use crate::model::network::{NetworkDefinition, NetworkDriver};
 use crate::model::results::{Endpoint, Ipv6Leg};
 use crate::model::ruleset;
 use crate::model::ruleset::Ruleset;
-use crate::model::{Family, Firewall, Link, LinkKind, Place, Plan, PortMode, Reach, Route, Scope, Space};
+use crate::model::{Family, Firewall, Link, LinkKind, NetnsId, NetnsScope, NetnsState, Plan, PortMode, Route, Scope};
 use crate::model::{ipv6, names};
 use crate::state::options::GatewayMode;
 use crate::state::{DnsRedirect, SandboxRecord, State};
@@ -26,11 +28,11 @@ use crate::state::{DnsRedirect, SandboxRecord, State};
 const DEFAULT_MTU: u32 = 1500;
 
 /// Adds a sandbox: namespace, legs, bridges, rules.
-pub(crate) fn sandbox(state: &State, record: &SandboxRecord, plan: &mut Plan, scope: &mut Scope) -> Result<()> {
-    let place = Place::Named(names::sandbox_namespace(&record.intent.id));
-    look_into(state, record, scope);
-    namespace_basics(plan, &place);
-    let space = plan.space(&place);
+pub(crate) fn plan_sandbox(state: &State, record: &SandboxRecord, plan: &mut Plan, scope: &mut Scope) -> Result<()> {
+    let place = NetnsId::Named(names::sandbox_namespace(&record.intent.id));
+    add_sandbox_to_scope(state, record, scope);
+    plan_namespace_defaults(plan, &place);
+    let space = plan.namespace_mut(&place);
     // As docker: an unprivileged server may listen on port 80, and ping works without privilege.
     space.sysctls.insert("net/ipv4/ip_unprivileged_port_start".to_owned(), "0".to_owned());
     space.sysctls.insert("net/ipv4/ping_group_range".to_owned(), "0 2147483647".to_owned());
@@ -41,21 +43,21 @@ pub(crate) fn sandbox(state: &State, record: &SandboxRecord, plan: &mut Plan, sc
         .filter_map(|(name, value)| Some((crate::model::sysctl_name::path(name)?, value.clone())));
     space.sysctls.extend(given);
     for endpoint in &record.sandbox.endpoints {
-        leg(state, &record.intent.id, endpoint, &place, plan, scope)?;
+        plan_endpoint(state, &record.intent.id, endpoint, &place, plan, scope)?;
     }
-    let space = plan.space(&place);
-    particulars(record, space);
+    let space = plan.namespace_mut(&place);
+    plan_endpoint_options(record, space);
     space.firewall = sandbox_firewall(state, record);
     space.firewall_ipv6 = sandbox_firewall_ipv6(state, record);
-    mesh::ways_back(state, record, space);
+    mesh::plan_return_routes(state, record, space);
     Ok(())
 }
 
 /// Enables forwarding in a new sandbox if the host is to forward, unless its sysctls say otherwise. Under Docker it
 /// inherits that; here the first sandboxes are created before the host forwards.
 pub(crate) fn inherit_forwarding(record: &SandboxRecord, plan: &mut Plan) {
-    let host_forwards = plan.places.get(&Place::Host).is_some_and(|host| host.sysctls.contains_key(FORWARDING));
-    let own = &mut plan.space(&Place::Named(names::sandbox_namespace(&record.intent.id))).sysctls;
+    let host_forwards = plan.places.get(&NetnsId::Host).is_some_and(|host| host.sysctls.contains_key(FORWARDING));
+    let own = &mut plan.namespace_mut(&NetnsId::Named(names::sandbox_namespace(&record.intent.id))).sysctls;
     let settings = [FORWARDING, "net/ipv4/conf/all/forwarding", "net/ipv4/conf/default/forwarding"];
     if host_forwards && !settings.into_iter().any(|name| own.contains_key(name)) {
         own.insert(FORWARDING.to_owned(), "1".to_owned());
@@ -63,7 +65,7 @@ pub(crate) fn inherit_forwarding(record: &SandboxRecord, plan: &mut Plan) {
 }
 
 /// Its legs as they were asked for, and as they are.
-fn legs(record: &SandboxRecord) -> impl Iterator<Item = (&EndpointIntent, &Endpoint)> {
+fn endpoints_with_intents(record: &SandboxRecord) -> impl Iterator<Item = (&EndpointIntent, &Endpoint)> {
     let legs = &record.sandbox.endpoints;
     let found = move |asked: &EndpointIntent| legs.iter().find(|leg| leg.network == *asked.network.id());
     record.intent.endpoints.iter().filter_map(move |asked| Some((asked, found(asked)?)))
@@ -76,10 +78,10 @@ fn link_local(asked: &EndpointIntent, leg: &Endpoint) -> Vec<(String, IpNet)> {
 }
 
 /// Adds the per-endpoint link-local addresses and sysctls.
-fn particulars(record: &SandboxRecord, space: &mut Space) {
-    for (asked, leg) in legs(record) {
+fn plan_endpoint_options(record: &SandboxRecord, space: &mut NetnsState) {
+    for (asked, leg) in endpoints_with_intents(record) {
         if asked.link_local.iter().any(IpAddr::is_ipv6) {
-            switch_ipv6_on(&leg.interface, space);
+            enable_ipv6(&leg.interface, space);
         }
         space.addresses.extend(link_local(asked, leg));
         let path = |name: &String| sysctl::path_of_link(name, &leg.interface);
@@ -88,36 +90,40 @@ fn particulars(record: &SandboxRecord, space: &mut Space) {
 }
 
 /// Adds a record's namespace and the outer ends of its veths to the scope.
-pub(crate) fn look_into(state: &State, record: &SandboxRecord, scope: &mut Scope) {
-    let place = Place::Named(names::sandbox_namespace(&record.intent.id));
-    let fresh = || Reach::Sandbox { names: BTreeSet::from(["lo".to_owned()]), addresses: BTreeSet::new() };
-    if let Reach::Sandbox { names, addresses } = scope.entry(place).or_insert_with(fresh) {
+pub(crate) fn add_sandbox_to_scope(state: &State, record: &SandboxRecord, scope: &mut Scope) {
+    let place = NetnsId::Named(names::sandbox_namespace(&record.intent.id));
+    let fresh = || NetnsScope::Sandbox { names: BTreeSet::from(["lo".to_owned()]), addresses: BTreeSet::new() };
+    if let NetnsScope::Sandbox { names, addresses } = scope.entry(place).or_insert_with(fresh) {
         for leg in &record.sandbox.endpoints {
             names.insert(leg.interface.clone());
             addresses.extend(leg.ipv4().map(|address| (leg.interface.clone(), address.into())));
             addresses.extend(leg.ipv6.iter().map(|ipv6| (leg.interface.clone(), ipv6.address.into())));
         }
-        addresses.extend(legs(record).flat_map(|(asked, leg)| link_local(asked, leg)));
+        addresses.extend(endpoints_with_intents(record).flat_map(|(asked, leg)| link_local(asked, leg)));
     }
     for leg in record.sandbox.endpoints.iter().filter(|leg| leg.parent.is_none()) {
-        look_at(scope, &outside(state, leg), &names::veth(record.intent.id.as_str(), leg.network.as_str()));
+        add_link_to_scope(
+            scope,
+            &outer_namespace(state, leg),
+            &names::veth(record.intent.id.as_str(), leg.network.as_str()),
+        );
     }
 }
 
 /// The namespace in which a leg's outer end is.
-pub(super) fn outside(state: &State, leg: &Endpoint) -> Place {
-    if leg.overlay { state.overlay_place(&leg.network) } else { Place::Host }
+pub(super) fn outer_namespace(state: &State, leg: &Endpoint) -> NetnsId {
+    if leg.overlay { state.overlay_namespace(&leg.network) } else { NetnsId::Host }
 }
 
-fn leg(
+fn plan_endpoint(
     state: &State,
     id: &SandboxId,
     endpoint: &Endpoint,
-    inside: &Place,
+    inside: &NetnsId,
     plan: &mut Plan,
     scope: &mut Scope,
 ) -> Result<()> {
-    let space = plan.space(inside);
+    let space = plan.namespace_mut(inside);
     space.addresses.extend(endpoint.ipv4().map(|address| (endpoint.interface.clone(), address.into())));
     if endpoint.default_route && endpoint.parent.as_ref().is_some_and(|parent| parent.sharing.is_routed()) {
         let link = endpoint.interface.clone();
@@ -126,7 +132,7 @@ fn leg(
         space.routes.insert(Route::default(gateway, &endpoint.interface));
     }
     if let Some(ipv6) = &endpoint.ipv6 {
-        ipv6_leg(endpoint, ipv6, space);
+        plan_endpoint_ipv6(endpoint, ipv6, space);
     }
     if is_announced(state, endpoint) {
         let (link, has_ipv6) = (&endpoint.interface, endpoint.ipv6.is_some());
@@ -137,10 +143,10 @@ fn leg(
     }
     if let Some(parent) = &endpoint.parent {
         if let Some(vlan) = state.networks.get(&endpoint.network).and_then(|network| network.vlan.clone()) {
-            look_at(scope, &Place::Host, &parent.link);
-            plan.space(&Place::Host).links.insert(parent.link.clone(), Link::new(LinkKind::Vlan(vlan)));
+            add_link_to_scope(scope, &NetnsId::Host, &parent.link);
+            plan.namespace_mut(&NetnsId::Host).links.insert(parent.link.clone(), Link::new(LinkKind::Vlan(vlan)));
         }
-        let space = plan.space(inside);
+        let space = plan.namespace_mut(inside);
         // On an ipvlan, it is the parent's.
         let mac = Some(endpoint.mac).filter(|_| parent.sharing.driver() == NetworkDriver::Macvlan);
         let link = Link { mac, mtu: Some(endpoint.mtu), ..Link::new(LinkKind::Shared(parent.clone())) };
@@ -151,20 +157,24 @@ fn leg(
         let network = state.overlay(&endpoint.network)?;
         // The underlay's may have changed since the container joined.
         let mtu = state.node.as_ref().map_or(endpoint.mtu, |node| node.mtu(network));
-        plan.space(inside).routes.extend(ways_to_subnets(network, endpoint.address.addr(), &endpoint.interface));
+        plan.namespace_mut(inside).routes.extend(routes_to_other_subnets(
+            network,
+            endpoint.address.addr(),
+            &endpoint.interface,
+        ));
         (names::OVERLAY_BRIDGE.to_owned(), PortMode::default(), mtu)
     } else {
         let network = state.local(&endpoint.network)?;
-        bridge(state, network, plan, scope);
+        plan_bridge(state, network, plan, scope);
         (bridge_name(network), port_mode(state, network), endpoint.mtu)
     };
     let port = names::veth(id.as_str(), endpoint.network.as_str());
-    let outer = End { place: outside(state, endpoint), name: &port };
-    let inner = End { place: inside.clone(), name: &endpoint.interface };
-    veth(plan, &outer, &bridge_name, &inner, endpoint.mac, mtu, mode);
+    let outer = VethEnd { place: outer_namespace(state, endpoint), name: &port };
+    let inner = VethEnd { place: inside.clone(), name: &endpoint.interface };
+    plan_veth_pair(plan, &outer, &bridge_name, &inner, endpoint.mac, mtu, mode);
     if !endpoint.overlay {
         // Some frames end at the port itself, and the host would take their sender for its router.
-        plan.space(&Place::Host).sysctls.insert(without_ipv6(&port), "1".to_owned());
+        plan.namespace_mut(&NetnsId::Host).sysctls.insert(disable_ipv6_sysctl(&port), "1".to_owned());
     }
     Ok(())
 }
@@ -178,15 +188,15 @@ pub(crate) fn is_announced(state: &State, leg: &Endpoint) -> bool {
 }
 
 /// The setting that is 1 for a link without IPv6.
-pub(crate) fn without_ipv6(link: &str) -> String {
+pub(crate) fn disable_ipv6_sysctl(link: &str) -> String {
     format!("net/ipv6/conf/{link}/disable_ipv6")
 }
 
 /// The IPv6 side of a leg: on, in a namespace where it is off by default.
-fn ipv6_leg(endpoint: &Endpoint, ipv6: &Ipv6Leg, space: &mut Space) {
+fn plan_endpoint_ipv6(endpoint: &Endpoint, ipv6: &Ipv6Leg, space: &mut NetnsState) {
     let link = &endpoint.interface;
     space.addresses.insert((link.clone(), ipv6.address.into()));
-    switch_ipv6_on(link, space);
+    enable_ipv6(link, space);
     let is_routed = endpoint.parent.as_ref().is_some_and(|parent| parent.sharing.is_routed());
     if ipv6.default_route && is_routed {
         space.routes.insert(Route { destination: Ipv6Net::default().into(), gateway: None, link: link.clone() });
@@ -197,7 +207,7 @@ fn ipv6_leg(endpoint: &Endpoint, ipv6: &Ipv6Leg, space: &mut Space) {
 
 /// Enables IPv6 on a link but ignores router advertisements: its neighbours are other containers, which must not
 /// control its routes.
-fn switch_ipv6_on(link: &str, space: &mut Space) {
+fn enable_ipv6(link: &str, space: &mut NetnsState) {
     for setting in ["disable_ipv6", "accept_ra"] {
         space.sysctls.entry(format!("net/ipv6/conf/{link}/{setting}")).or_insert_with(|| "0".to_owned());
     }
@@ -213,9 +223,9 @@ pub(crate) fn bridges_in_use(state: &State) -> Vec<String> {
 }
 
 /// MTU of a new leg on a local network: what leaves over a narrower link, as those of tunnels and clouds are, should come through.
-pub(crate) fn leg_mtu(state: &State, network: &NetworkDefinition) -> u32 {
+pub(crate) fn endpoint_mtu(state: &State, network: &NetworkDefinition) -> u32 {
     // What is still too large is cut on the way out, or its sender told.
-    let fit = |mtu: u32| mtu.clamp(ipv6::LEAST_MTU, DEFAULT_MTU);
+    let fit = |mtu: u32| mtu.clamp(ipv6::MIN_MTU, DEFAULT_MTU);
     network.mtu.unwrap_or_else(|| state.way_out_mtu.map_or(DEFAULT_MTU, fit))
 }
 
@@ -237,10 +247,10 @@ pub(crate) fn port_mode(state: &State, network: &NetworkDefinition) -> PortMode 
 }
 
 /// Adds a local network's bridge to the host.
-pub(crate) fn bridge(state: &State, network: &NetworkDefinition, plan: &mut Plan, scope: &mut Scope) {
+pub(crate) fn plan_bridge(state: &State, network: &NetworkDefinition, plan: &mut Plan, scope: &mut Scope) {
     let name = bridge_name(network);
-    look_at(scope, &Place::Host, &name);
-    let host = plan.space(&Place::Host);
+    add_link_to_scope(scope, &NetnsId::Host, &name);
+    let host = plan.namespace_mut(&NetnsId::Host);
     if host.links.contains_key(&name) {
         // Already planned for another endpoint.
         return;
@@ -251,7 +261,7 @@ pub(crate) fn bridge(state: &State, network: &NetworkDefinition, plan: &mut Plan
     host.links.insert(name.clone(), link);
     if let (Some(subnet), Some(gateway)) = (network.subnet, network.gateway) {
         let address =
-            Ipv4Net::new(gateway, subnet.prefix_len()).ok().filter(|_| network.is_hosts_gateway(Family::Ipv4));
+            Ipv4Net::new(gateway, subnet.prefix_len()).ok().filter(|_| network.host_has_gateway_address(Family::Ipv4));
         host.addresses.extend(address.map(|address| (name.clone(), address.into())));
         host.sysctls.insert(FORWARDING.to_owned(), "1".to_owned());
         host.sysctls.insert(format!("net/ipv4/conf/{name}/forwarding"), "1".to_owned());
@@ -259,15 +269,18 @@ pub(crate) fn bridge(state: &State, network: &NetworkDefinition, plan: &mut Plan
         host.sysctls.insert(format!("net/ipv4/conf/{name}/route_localnet"), "1".to_owned());
     }
     let is_without_ipv6 = match network.ipv6 {
-        Some(_) => !network.is_hosts_gateway(Family::Ipv6),
+        Some(_) => !network.host_has_gateway_address(Family::Ipv6),
         // One on which the host has no address may be a bridge of its owner's.
-        None => network.is_hosts_gateway(Family::Ipv4) || network.gateway_mode(Family::Ipv4) == GatewayMode::Isolated,
+        None => {
+            network.host_has_gateway_address(Family::Ipv4)
+                || network.gateway_mode(Family::Ipv4) == GatewayMode::Isolated
+        }
     };
     if is_without_ipv6 {
         // It would give itself an address, at which containers reach this machine, and take one of them for its router.
         host.sysctls.insert(format!("net/ipv6/conf/{name}/disable_ipv6"), "1".to_owned());
     }
-    let ipv6 = network.ipv6.as_ref().filter(|_| network.is_hosts_gateway(Family::Ipv6));
+    let ipv6 = network.ipv6.as_ref().filter(|_| network.host_has_gateway_address(Family::Ipv6));
     let ipv6 = ipv6.and_then(|pool| Ipv6Net::new(pool.gateway?, pool.subnet?.prefix_len()).ok());
     let Some(address) = ipv6 else { return };
     host.addresses.insert((name.clone(), address.into()));
@@ -284,12 +297,12 @@ pub(crate) fn bridge(state: &State, network: &NetworkDefinition, plan: &mut Plan
 /// The rules inside a sandbox: its DNS, and what of the routing mesh reaches it.
 pub(crate) fn sandbox_firewall(state: &State, record: &SandboxRecord) -> Option<Firewall> {
     let mut ruleset = Ruleset::default();
-    let on_mesh = mesh::leg(state, record);
+    let on_mesh = mesh::ingress_endpoint(state, record);
     // The mesh has all connections tracked anyway, and then NAT is the cheaper: it sees only their first packets.
     let way = if on_mesh.is_some() { DnsRedirect::Translated } else { record.dns_redirect };
     ruleset.chains.extend(record.intent.dns.into_iter().flat_map(|ports| resolver::chains(ports, way)));
     if let Some(leg) = on_mesh {
-        mesh::rules(record, leg, &mut ruleset);
+        mesh::add_task_rules(record, leg, &mut ruleset);
     }
     (!ruleset.chains.is_empty()).then(|| Firewall::new(ruleset))
 }
@@ -297,7 +310,7 @@ pub(crate) fn sandbox_firewall(state: &State, record: &SandboxRecord) -> Option<
 /// The same for IPv6: its DNS is asked over IPv4.
 pub(crate) fn sandbox_firewall_ipv6(state: &State, record: &SandboxRecord) -> Option<Firewall> {
     let mut ruleset = Ruleset { layer: Family::Ipv6.into(), ..Ruleset::default() };
-    mesh::rules(record, mesh::leg(state, record)?, &mut ruleset);
+    mesh::add_task_rules(record, mesh::ingress_endpoint(state, record)?, &mut ruleset);
     (!ruleset.chains.is_empty()).then(|| Firewall::new(ruleset))
 }
 

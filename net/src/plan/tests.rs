@@ -14,8 +14,8 @@ use crate::error::Error;
 use crate::files::NetPaths;
 use crate::model::ids::{NetworkId, SandboxId, ServiceId};
 use crate::model::intent::{
-    Balance, EndpointIntent, NetworkRef, NodeIntent, NumberedSeal, OverlayEndpoint, OverlayIntent, PortMapping,
-    PublishedPort, SandboxIntent, Seal, SealedPeer, ServiceIntent,
+    Balance, EncryptedPeer, EndpointIntent, NetworkRef, NodeIntent, NumberedEspKey, OverlayEndpoint, OverlayIntent,
+    PortMapping, PublishedPort, SandboxIntent, Seal, ServiceIntent,
 };
 use crate::model::ipv6::Ipv6Pool;
 use crate::model::names;
@@ -191,14 +191,14 @@ fn resolved(state: &State, intent: &SandboxIntent) -> SandboxRecord {
 fn planned(state: &State) -> Plan {
     let (mut plan, mut scope) = (Plan::default(), Scope::new());
     let present = state.sandboxes.keys().cloned().collect();
-    node(state, &present, &mut plan, &mut scope).unwrap();
+    plan_node(state, &present, &mut plan, &mut scope).unwrap();
     plan
 }
 
 #[test]
 fn only_endpoints_elsewhere_have_forwarding_and_neighbours() {
     let plan = planned(&state_with(Backend::Nftables));
-    let space = &plan.places[&Place::Named("1-app0000000".to_owned())];
+    let space = &plan.places[&NetnsId::Named("1-app0000000".to_owned())];
     let addresses: Vec<IpAddr> = space.neighbours.keys().map(|(_, address)| *address).collect();
     assert_eq!(addresses, [IpAddr::from([10, 0, 1, 5]), IpAddr::from([10, 0, 1, 6])]);
     assert!(space.forwarding.values().all(|node| *node == THERE));
@@ -209,7 +209,7 @@ fn only_endpoints_elsewhere_have_forwarding_and_neighbours() {
 #[test]
 fn ipvs_gives_a_draining_backend_no_weight() {
     let plan = planned(&state_with(Backend::Ipvs));
-    let space = &plan.places[&Place::Named("lb_app000000".to_owned())];
+    let space = &plan.places[&NetnsId::Named("lb_app000000".to_owned())];
     let weights: Vec<u32> = space.services[&0x100].values().copied().collect();
     assert_eq!(weights, [1, 1, 0]);
     assert_eq!(space.sysctls["net/ipv4/vs/conn_reuse_mode"], "1");
@@ -219,7 +219,7 @@ fn ipvs_gives_a_draining_backend_no_weight() {
 #[test]
 fn nftables_counts_over_serving_backends_only() {
     let plan = planned(&state_with(Backend::Nftables));
-    let space = &plan.places[&Place::Named("lb_app000000".to_owned())];
+    let space = &plan.places[&NetnsId::Named("lb_app000000".to_owned())];
     let ruleset = space.firewall.clone().unwrap().ruleset.unwrap();
     let numbered = ruleset.maps.iter().find(|map| map.name == "backends").unwrap();
     assert_eq!(numbered.elements.len(), 2);
@@ -229,14 +229,14 @@ fn nftables_counts_over_serving_backends_only() {
 #[test]
 fn the_mesh_stands_on_both_networks() {
     let plan = planned(&state_with(Backend::Nftables));
-    let mesh = &plan.places[&Place::Named("ingress_sbox".to_owned())];
+    let mesh = &plan.places[&NetnsId::Named("ingress_sbox".to_owned())];
     assert!(mesh.routes.contains(&Route::default(Ipv4Addr::new(172, 18, 0, 1), "eth1")));
     let port = names::veth("ingress", network_id(names::GATEWAY_BRIDGE).as_str());
-    assert!(plan.places[&Place::Host].links[&port].port.isolated);
+    assert!(plan.places[&NetnsId::Host].links[&port].port.isolated);
     // Tasks know by its MAC address who it is.
     assert_eq!(mesh.links["br0"].mac, Some(names::mac_of(Ipv4Addr::new(10, 0, 0, 2))));
     assert!(mesh.links.contains_key("vxlan0") && !mesh.links.contains_key("eth0"));
-    assert!(!plan.places.contains_key(&Place::Named("1-ingress000".to_owned())));
+    assert!(!plan.places.contains_key(&NetnsId::Named("1-ingress000".to_owned())));
 }
 
 #[test]
@@ -273,7 +273,7 @@ fn the_host_leads_to_the_tasks_of_its_node_and_leaves_the_others_to_the_balancer
     record_of(&mut state).intent.endpoints.insert(there);
     let record = resolved(&state, &sandbox_on(&[NetworkRef::Overlay(network_id("ingress"))]));
     state.sandboxes.insert(record.intent.id.clone(), record.into());
-    let mesh = Place::Named("ingress_sbox".to_owned());
+    let mesh = NetnsId::Named("ingress_sbox".to_owned());
     let balanced = |state: &State| choices(planned(state).places[&mesh].firewall.clone());
     assert_eq!(choices(host_firewall(&state)), [[172, 18, 0, 3, 0, 80, 0, 0], [172, 18, 0, 2, 0x1f, 0x90, 0, 0]]);
     assert_eq!(balanced(&state), [[10, 0, 0, 5]]);
@@ -353,7 +353,7 @@ fn who_is_in_one_subnet_of_a_network_reaches_the_others() {
     assert_eq!(record.sandbox.endpoints[0].address.to_string(), "10.7.0.4/24");
     state.sandboxes.insert(record.intent.id.clone(), record.into());
     let plan = planned(&state);
-    let space = |name: &str| &plan.places[&Place::Named(name.to_owned())];
+    let space = |name: &str| &plan.places[&NetnsId::Named(name.to_owned())];
     let way = |to: &str| Route { destination: to.parse().unwrap(), gateway: None, link: "eth0".to_owned() };
     assert!(space("c0ffee00c0ff").routes.contains(&way("10.0.1.0/24")));
     assert!(space("lb_app000000").routes.contains(&way("10.7.0.0/24")));
@@ -374,11 +374,11 @@ fn a_service_with_a_time_out_is_balanced_by_rules_on_every_kernel() {
             .intent
             .services
             .change(|it| it.network == network_id("app"), |it| it.idle_seconds = Some(600));
-        let balancer = |state: &State| planned(state).places[&Place::Named("lb_app000000".to_owned())].clone();
+        let balancer = |state: &State| planned(state).places[&NetnsId::Named("lb_app000000".to_owned())].clone();
         let time_outs = |firewall: &Option<Firewall>| {
             let ruleset = firewall.clone().unwrap().ruleset.unwrap();
-            assert!(ruleset.without_time_outs().time_outs().is_empty());
-            ruleset.time_outs().len()
+            assert!(ruleset.without_idle_timeouts().idle_timeouts().is_empty());
+            ruleset.idle_timeouts().len()
         };
         // As if the kernel had refused one.
         let untimed = balancer(&state);
@@ -400,7 +400,7 @@ fn a_client_gets_the_same_backend_from_nodes_of_both_kinds() {
             .intent
             .services
             .change(|it| it.network == network_id("app"), |it| it.balance = Balance::Source);
-        let balancer = planned(&state).places[&Place::Named("lb_app000000".to_owned())].clone();
+        let balancer = planned(&state).places[&NetnsId::Named("lb_app000000".to_owned())].clone();
         assert!(!is_for_ipvs(&balancer.firewall));
         choices(balancer.firewall)
     });
@@ -487,18 +487,18 @@ fn marks_stay_with_their_services() {
 fn names_lead_to_services_and_serving_tasks() {
     let state = state_with(Backend::Nftables);
     let record = state.node.as_ref().unwrap();
-    let residents = Residents::new(&record.intent);
-    let names = dns_records::overlay(&residents, &record.intent.networks[1], None);
+    let residents = EndpointIndex::new(&record.intent);
+    let names = dns_records::overlay_records(&residents, &record.intent.networks[1], None);
     let addresses = |name: &str| names.get(name).map(|answer| answer.addresses.clone());
     assert_eq!(addresses("web"), Some(vec![IpAddr::from([10, 0, 1, 9])]));
     assert_eq!(addresses("www"), addresses("web"));
     assert_eq!(addresses("tasks.web"), Some(vec![IpAddr::from([10, 0, 1, 4]), IpAddr::from([10, 0, 1, 5])]));
     assert_eq!(addresses("web.5"), Some(vec![IpAddr::from([10, 0, 1, 5])]));
     assert_eq!(addresses("web.6"), None);
-    assert!(dns_records::overlay(&residents, &record.intent.networks[0], None).records.is_empty());
+    assert!(dns_records::overlay_records(&residents, &record.intent.networks[0], None).records.is_empty());
     let mut record = NodeRecord::clone(record);
     record.intent.services.change(|it| it.network == network_id("app"), |it| it.vip = None);
-    let names = dns_records::overlay(&Residents::new(&record.intent), &record.intent.networks[1], None);
+    let names = dns_records::overlay_records(&EndpointIndex::new(&record.intent), &record.intent.networks[1], None);
     let answer = names.get("web").unwrap();
     assert!(answer.shuffled && answer.addresses.len() == 2);
 }
@@ -529,7 +529,7 @@ fn a_narrow_way_out_leaves_room_for_ipv6() {
     let network = local("app", "172.20.0.0/16");
     let mut mtu = |way_out| {
         state.way_out_mtu = Some(way_out);
-        leg_mtu(&state, &network)
+        endpoint_mtu(&state, &network)
     };
     assert_eq!([mtu(576), mtu(1400), mtu(9000)], [1280, 1400, 1500]);
 }
@@ -540,12 +540,12 @@ fn strays_are_left_out() {
     let count = intent.endpoints.len();
     intent.endpoints.insert(task("elsewhere", [10, 0, 9, 4], THERE, true));
     intent.services.change(|it| it.network == network_id("app"), |it| it.network = network_id("elsewhere"));
-    let kept = intent.without_strays(Some(&node_intent()));
+    let kept = intent.without_orphans(Some(&node_intent()));
     kept.validate().unwrap();
     assert_eq!((kept.endpoints.len(), kept.services.len()), (count, 1));
     // Who was known on a network that is gone is one, too.
     intent.networks.truncate(1);
-    assert_eq!(intent.without_strays(Some(&kept)).endpoints.len(), 1);
+    assert_eq!(intent.without_orphans(Some(&kept)).endpoints.len(), 1);
 }
 
 #[test]
@@ -554,7 +554,7 @@ fn an_address_is_found_with_the_service_that_has_it_now() {
     endpoints
         .insert(OverlayEndpoint { service: None, ..OverlayEndpoint::clone(&task("app", [10, 0, 1, 4], THERE, true)) });
     endpoints.remove(&(app.clone(), Ipv4Addr::new(10, 0, 1, 6)));
-    let of = |service| endpoints.of(&app, service).map(|it| it.address.octets()[3]).collect::<Vec<u8>>();
+    let of = |service| endpoints.for_service(&app, service).map(|it| it.address.octets()[3]).collect::<Vec<u8>>();
     assert_eq!([of(None), of(Some(&ServiceId::new("web").unwrap()))], [[4], [5]]);
 }
 
@@ -607,11 +607,12 @@ fn clients_over_ipv6_are_not_led_into_an_internal_network() {
 #[test]
 fn behind_a_translation_packets_are_sealed_by_the_address_that_they_have_here() {
     let (mut state, inner) = (state_with(Backend::Nftables), Ipv4Addr::new(172, 31, 0, 5));
-    let key = NumberedSeal { number: 1, seal: Seal::default() };
+    let key = NumberedEspKey { number: 1, seal: Seal::default() };
     let intent = &mut record_of(&mut state).intent;
     intent.networks.iter_mut().for_each(|network| network.encrypted = true);
-    intent.sealed = Some(vec![SealedPeer { node: Ipv4Addr::new(198, 51, 100, 2), outgoing: key, incoming: vec![key] }]);
-    let sealing = |state: &State| planned(state).places[&Place::Host].sealing.clone().unwrap();
+    intent.sealed =
+        Some(vec![EncryptedPeer { node: Ipv4Addr::new(198, 51, 100, 2), outgoing: key, incoming: vec![key] }]);
+    let sealing = |state: &State| planned(state).places[&NetnsId::Host].sealing.clone().unwrap();
     let direct = sealing(&state);
     record_of(&mut state).inner_address = Some(inner);
     let translated = sealing(&state);

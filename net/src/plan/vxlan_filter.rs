@@ -21,7 +21,7 @@ const OVERLAYS: &str = "overlays";
 const NODES: &str = "nodes";
 
 /// Adds rules to the host's table that drop VXLAN packets from unknown peers, including this host's own containers.
-pub(super) fn keep_out(node: &NodeRecord, ruleset: &mut Ruleset) {
+pub(super) fn add_vxlan_filter(node: &NodeRecord, ruleset: &mut Ruleset) {
     let intent = &node.intent;
     if intent.networks.is_empty() {
         return;
@@ -46,9 +46,9 @@ pub(super) fn keep_out(node: &NodeRecord, ruleset: &mut Ruleset) {
     }
     // Where addresses are translated between the nodes, they may arrive from others than they are known by.
     if intent.untranslated {
-        let identifiers = overlays.into_iter().map(|vni| ruleset::identifier(vni).to_vec());
+        let identifiers = overlays.into_iter().map(|vni| ruleset::vni_bytes(vni).to_vec());
         ruleset.maps.push(set(OVERLAYS, Key::Number, identifiers.collect()));
-        let is_ours = || rule([is_frame(), vec![ruleset::load_identifier(), E::InSet { set: OVERLAYS.to_owned() }]]);
+        let is_ours = || rule([is_frame(), vec![ruleset::load_vni(), E::InSet { set: OVERLAYS.to_owned() }]]);
         let from_others = vec![ruleset::load_source(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];
         // Other nodes do not know this one's other addresses, and let their containers send there.
         let to_others = vec![ruleset::load_destination(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];

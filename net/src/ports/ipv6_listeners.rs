@@ -19,16 +19,20 @@ use crate::ports::reservation::HostPort;
 /// Clients that may wait to be passed on.
 pub(crate) const BACKLOG: i32 = 1024;
 /// Of one container, so that ranges do not use up the descriptors.
-const DOORS_MAX: usize = 256;
+const LISTENERS_MAX: usize = 256;
 
 /// The IPv6 listening sockets of a container's published ports.
 #[derive(Debug)]
-pub struct Doors {
+pub struct Ipv6Listeners {
     sockets: Vec<Socket>,
     epoll: Epoll,
 }
 
-impl Doors {
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `Ipv6Listeners`")]
+pub type Doors = Ipv6Listeners;
+
+impl Ipv6Listeners {
     /// Listens at the ports that are published on all addresses of the machine. `None` where there are none, or none can be had:
     /// without IPv6, or where another program has them.
     pub fn open(published: &[HostPort]) -> Option<Self> {
@@ -36,7 +40,7 @@ impl Doors {
         let wanted: BTreeSet<(u16, PortProtocol)> = everywhere.map(|(_, port, protocol)| (*port, *protocol)).collect();
         let sockets: Vec<Socket> = wanted
             .into_iter()
-            .take(DOORS_MAX)
+            .take(LISTENERS_MAX)
             .filter_map(|(port, protocol)| {
                 listen(port, protocol)
                     .inspect_err(|error| tracing::debug!(port, %protocol, %error, "cannot listen on IPv6"))
@@ -53,14 +57,14 @@ impl Doors {
     }
 }
 
-impl AsFd for Doors {
+impl AsFd for Ipv6Listeners {
     /// Readable while a client waits.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.epoll.0.as_fd()
     }
 }
 
-impl Drop for Doors {
+impl Drop for Ipv6Listeners {
     /// The proxy has copies of the sockets and may live a little longer, but the container's next run must be able to
     /// bind its ports.
     fn drop(&mut self) {
@@ -99,7 +103,7 @@ mod tests {
     use super::*;
     use crate::ports::reservation::tests::sockets;
 
-    fn has_client(doors: &Doors, timeout: PollTimeout) -> bool {
+    fn has_client(doors: &Ipv6Listeners, timeout: PollTimeout) -> bool {
         poll(&mut [PollFd::new(doors.as_fd(), PollFlags::POLLIN)], timeout).unwrap() > 0
     }
 
@@ -109,7 +113,7 @@ mod tests {
         let port = ours.local_addr().unwrap().port();
         let everywhere = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
         let published = [(everywhere, port, PortProtocol::Tcp), (everywhere, port, PortProtocol::Udp)];
-        let doors = Doors::open(&published).unwrap();
+        let doors = Ipv6Listeners::open(&published).unwrap();
         assert_eq!(doors.sockets().len(), 2);
         assert!(!has_client(&doors, PollTimeout::ZERO));
         let copy = doors.sockets()[0].try_clone_to_owned().unwrap();
@@ -119,6 +123,6 @@ mod tests {
         assert!(listen(port, PortProtocol::Tcp).unwrap().is_some());
         drop(copy);
         // On one address only, it is not for everybody.
-        assert!(Doors::open(&[(Ipv4Addr::LOCALHOST.into(), port, PortProtocol::Tcp)]).is_none());
+        assert!(Ipv6Listeners::open(&[(Ipv4Addr::LOCALHOST.into(), port, PortProtocol::Tcp)]).is_none());
     }
 }

@@ -25,7 +25,7 @@ const EPHEMERAL: std::ops::RangeInclusive<u16> = 32768..=60999;
 
 /// The ephemeral ports, from an offset that depends on the container: it gets the same port at its next start, and does
 /// not get one that another container has just released.
-fn in_turn(id: &SandboxId) -> impl Iterator<Item = u16> + use<> {
+fn ephemeral_ports_for(id: &SandboxId) -> impl Iterator<Item = u16> + use<> {
     let count = EPHEMERAL.len();
     let first = usize::try_from(names::digest(&[id.as_str()])).unwrap_or_default() % count;
     EPHEMERAL.cycle().skip(first).take(count)
@@ -66,7 +66,7 @@ pub(crate) fn allocate(
 ) -> Result<Vec<BoundPort>> {
     let mut bound: Vec<BoundPort> = Vec::new();
     for mapping in mappings {
-        let mut hosts = hosts(intent, mapping, families)?;
+        let mut hosts = host_addresses(intent, mapping, families)?;
         hosts.retain(|host| !is_routed(*host));
         let held = previous.iter().filter(|old| {
             hosts.contains(&old.host_ip)
@@ -79,13 +79,13 @@ pub(crate) fn allocate(
         let others = bound.clone();
         let on = |host: IpAddr, port: u16| match held.iter().find(|old| old.host_ip == host && old.host_port == port) {
             Some(held) => Ok(BoundPort::clone(held)),
-            None => asked_for(state, &intent.id, bind_to(mapping, host, port), &others, previous),
+            None => check_port_available(state, &intent.id, bind_to(mapping, host, port), &others, previous),
         };
         let on_all = |port: u16| hosts.iter().map(|host| on(*host, port)).collect::<Result<Vec<BoundPort>>>();
         let own = held.first().map(|held| held.host_port);
         bound.extend(match mapping.host_port {
             Some(port) => on_all(port)?,
-            None => first_free(own.into_iter().chain(in_turn(&intent.id)), mapping.protocol, on_all)?,
+            None => first_free(own.into_iter().chain(ephemeral_ports_for(&intent.id)), mapping.protocol, on_all)?,
         });
     }
     Ok(bound)
@@ -93,9 +93,9 @@ pub(crate) fn allocate(
 
 /// The addresses of the host on which a port is published: where none is asked for, all of each family that the container
 /// has.
-fn hosts(intent: &SandboxIntent, mapping: &PortMapping, families: &[Family]) -> Result<Vec<IpAddr>> {
+fn host_addresses(intent: &SandboxIntent, mapping: &PortMapping, families: &[Family]) -> Result<Vec<IpAddr>> {
     match mapping.host_ip {
-        Some(address) if !families.contains(&Family::of(address)) => Err(Error::InvalidIntent {
+        Some(address) if !families.contains(&Family::from_address(address)) => Err(Error::InvalidIntent {
             subject: format!("container {}", intent.name),
             reason: format!(
                 "port {port} cannot be published on {address}: the container has no IPv{family} address; connect it \
@@ -119,7 +119,7 @@ fn bind_to(mapping: &PortMapping, host_ip: IpAddr, host_port: u16) -> BoundPort 
     BoundPort { host_ip, host_port, container_port: mapping.container_port, protocol: mapping.protocol }
 }
 
-fn asked_for(
+fn check_port_available(
     state: &State,
     id: &SandboxId,
     wanted: BoundPort,
@@ -136,13 +136,13 @@ fn asked_for(
     // Its own shim holds what it had, and listens there over IPv6, too.
     let is_own = had.iter().any(|old| (old.host_port, old.protocol) == (port, wanted.protocol));
     if !state.ports_elsewhere && !is_own {
-        probe(&wanted).map_err(|source| refused(&wanted, source))?;
+        probe(&wanted).map_err(|source| bind_error(&wanted, source))?;
     }
     Ok(wanted)
 }
 
 /// Converts a failure to bind a port into an error.
-pub(crate) fn refused(wanted: &BoundPort, source: io::Error) -> Error {
+pub(crate) fn bind_error(wanted: &BoundPort, source: io::Error) -> Error {
     let BoundPort { host_ip, host_port: port, protocol, .. } = *wanted;
     match source.kind() {
         io::ErrorKind::AddrNotAvailable => Error::HostAddressMissing { host_ip, source },
@@ -153,7 +153,7 @@ pub(crate) fn refused(wanted: &BoundPort, source: io::Error) -> Error {
 
 /// Chooses the host ports of a rootless container and checks that they are free on the real host, where a proxy listens
 /// for the container, and not in the user's network namespace. The container keeps the ports it had.
-pub(crate) fn choose_on_machine(state: &State, intent: &mut SandboxIntent) -> Result<()> {
+pub(crate) fn choose_rootless_ports(state: &State, intent: &mut SandboxIntent) -> Result<()> {
     let previous = state.sandboxes.get(&intent.id).map(|record| record.sandbox.ports.as_slice()).unwrap_or_default();
     let mut chosen = Vec::new();
     for mapping in &mut intent.ports {
@@ -173,12 +173,14 @@ pub(crate) fn choose_on_machine(state: &State, intent: &mut SandboxIntent) -> Re
                 let host_ip = host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
                 let is_chosen = |port| chosen.iter().any(|(_, number, other)| (*number, *other) == (port, protocol));
                 let take = |port| -> Result<u16> {
-                    check_on_machine(state, &intent.id, &bind_to(mapping, host_ip, port))?;
+                    check_rootless_port(state, &intent.id, &bind_to(mapping, host_ip, port))?;
                     Ok(port)
                 };
                 match mapping.host_port {
                     Some(port) => take(port)?,
-                    None => first_free(in_turn(&intent.id).filter(|port| !is_chosen(*port)), protocol, take)?,
+                    None => {
+                        first_free(ephemeral_ports_for(&intent.id).filter(|port| !is_chosen(*port)), protocol, take)?
+                    }
                 }
             }
         };
@@ -189,11 +191,11 @@ pub(crate) fn choose_on_machine(state: &State, intent: &mut SandboxIntent) -> Re
 }
 
 /// Checks that a port is free on the real host.
-fn check_on_machine(state: &State, id: &SandboxId, wanted: &BoundPort) -> Result<()> {
+fn check_rootless_port(state: &State, id: &SandboxId, wanted: &BoundPort) -> Result<()> {
     if let Some(owner) = owner(state, id, wanted) {
         return Err(Error::PortAllocated { host_ip: wanted.host_ip, port: wanted.host_port, owner });
     }
-    probe(wanted).map_err(|source| refused(wanted, source))
+    probe(wanted).map_err(|source| bind_error(wanted, source))
 }
 
 fn collides(a: &BoundPort, b: &BoundPort) -> bool {
@@ -255,7 +257,7 @@ mod tests {
         let mut state = State::default();
         let any = (None, PortProtocol::Tcp);
         let mut web = container("web", &[any, any]);
-        choose_on_machine(&state, &mut web).unwrap();
+        choose_rootless_ports(&state, &mut web).unwrap();
         let (first, second) = (web.ports[0].host_port.unwrap(), web.ports[1].host_port.unwrap());
         assert_ne!(first, second);
 
@@ -278,10 +280,10 @@ mod tests {
         // While it runs, somebody listens there for it: if not this test, then who was faster.
         let _listening = TcpListener::bind((Ipv4Addr::LOCALHOST, first));
         let mut again = container("web", &[any, any]);
-        choose_on_machine(&state, &mut again).unwrap();
+        choose_rootless_ports(&state, &mut again).unwrap();
         assert_eq!(again.ports, web.ports);
 
-        let refused = |port| choose_on_machine(&state, &mut container("other", &[port])).unwrap_err().to_string();
+        let refused = |port| choose_rootless_ports(&state, &mut container("other", &[port])).unwrap_err().to_string();
         assert!(refused((Some(second), PortProtocol::Tcp)).contains("already allocated (by container web)"));
         assert!(refused((None, PortProtocol::Sctp)).contains("80/sctp"));
     }

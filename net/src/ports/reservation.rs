@@ -8,13 +8,13 @@ use std::net::{IpAddr, SocketAddr};
 use skep_common::{PortProtocol, sockets};
 use socket2::{Domain, Socket, Type};
 
-use crate::kernel::descriptors::have_descriptors;
+use crate::kernel::descriptors::raise_open_file_limit;
 
 /// A port of this machine; 0.0.0.0 and :: are at all of its addresses of that family.
 pub type HostPort = (IpAddr, u16, PortProtocol);
 
 /// Up to this many ports fit into any process's descriptor limit.
-const FEW: usize = 256;
+const PORTS_WITHIN_DEFAULT_LIMIT: usize = 256;
 
 /// Ports that no other program can take while this is there.
 #[derive(Debug, Default)]
@@ -48,11 +48,11 @@ impl HeldPorts {
     /// Reserves the `wanted` ports that are free and not yet reserved. Returns those that another program has. Half of
     /// the process's descriptor limit is left for other uses.
     pub fn take(&mut self, wanted: &[HostPort]) -> Vec<HostPort> {
-        let is_few = self.held.len() + wanted.len() <= FEW;
-        self.take_up_to(if is_few { FEW } else { have_descriptors() / 2 }, wanted)
+        let is_few = self.held.len() + wanted.len() <= PORTS_WITHIN_DEFAULT_LIMIT;
+        self.reserve_up_to(if is_few { PORTS_WITHIN_DEFAULT_LIMIT } else { raise_open_file_limit() / 2 }, wanted)
     }
 
-    fn take_up_to(&mut self, most: usize, wanted: &[HostPort]) -> Vec<HostPort> {
+    fn reserve_up_to(&mut self, most: usize, wanted: &[HostPort]) -> Vec<HostPort> {
         let mut taken = Vec::new();
         for port in wanted {
             let is_full = self.held.len() >= most;
@@ -134,7 +134,7 @@ pub(crate) mod tests {
         let mut ports: Vec<HostPort> = (0..=255).map(|last| at(1, last)).collect();
         ports.extend([at(0, 1), at(2, 1)]);
         let mut held = HeldPorts::default();
-        assert_eq!([(); 2].map(|()| held.take_up_to(FEW, &ports)), [[at(0, 1)]; 2]);
+        assert_eq!([(); 2].map(|()| held.reserve_up_to(PORTS_WITHIN_DEFAULT_LIMIT, &ports)), [[at(0, 1)]; 2]);
         assert!(TcpListener::bind((at(2, 1).0, port)).is_ok());
         // With as many descriptors as there can be, the last is held, too.
         held.take(&ports);

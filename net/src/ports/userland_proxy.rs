@@ -1,4 +1,4 @@
-//! Userland proxy ([`lead`]) for published ports that DNAT rules cannot forward to the container.
+//! Userland proxy ([`run_userland_proxy`]) for published ports that DNAT rules cannot forward to the container.
 //!
 //! With root, rules translate addresses, except for IPv6 clients of a container without IPv6 ([`crate::Doors`]). A
 //! rootless user cannot add rules to the host's network, so one process per container listens there and connects to the
@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::error::{Error, Result};
-use crate::kernel::descriptors::have_descriptors;
+use crate::kernel::descriptors::raise_open_file_limit;
 use crate::model::ids::SandboxId;
 use crate::model::results::BoundPort;
 use crate::net::Net;
@@ -31,11 +31,11 @@ use crate::ports::{ipv6_listeners, reservation};
 use crate::state::SandboxRecord;
 
 /// How long a UDP client is tracked without a reply.
-const SILENCE: Duration = Duration::from_secs(90);
+const UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long the container's address is cached: looking it up reads a file, which is too slow for every datagram.
-const TRUST: Duration = Duration::from_secs(1);
+const ADDRESS_CACHE_TTL: Duration = Duration::from_secs(1);
 /// The delay before accepting again when descriptors are exhausted.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The longest datagram.
 const DATAGRAM_MAX: usize = 1 << 16;
 
@@ -66,9 +66,9 @@ impl Target {
 ///
 /// # Errors
 /// The user's network cannot be entered.
-pub fn lead(net: Net, id: SandboxId, given: Vec<OwnedFd>, mut starter: UnixStream) -> Result<()> {
-    have_descriptors();
-    let opened = if given.is_empty() { open(&net, &id) } else { take(&net, &id, given) };
+pub fn run_userland_proxy(net: Net, id: SandboxId, given: Vec<OwnedFd>, mut starter: UnixStream) -> Result<()> {
+    raise_open_file_limit();
+    let opened = if given.is_empty() { open_listeners(&net, &id) } else { adopt_listeners(&net, &id, given) };
     let doors = match opened {
         Ok(doors) => doors,
         Err(error) => {
@@ -86,10 +86,10 @@ pub fn lead(net: Net, id: SandboxId, given: Vec<OwnedFd>, mut starter: UnixStrea
         let mut attended = JoinSet::new();
         for (port, door) in doors {
             match door {
-                Door::Stream(listener) => attended.spawn(pass_streams(listener, target(port))),
-                Door::Datagram(socket) => {
+                PortListener::Stream(listener) => attended.spawn(proxy_tcp_listener(listener, target(port))),
+                PortListener::Datagram(socket) => {
                     let target = target(port);
-                    attended.spawn(pass_datagrams(socket, move || target.address()))
+                    attended.spawn(proxy_udp(socket, move || target.address()))
                 }
             };
         }
@@ -102,12 +102,12 @@ pub fn lead(net: Net, id: SandboxId, given: Vec<OwnedFd>, mut starter: UnixStrea
 }
 
 /// The host socket of a published port.
-enum Door {
+enum PortListener {
     Stream(TcpListener),
     Datagram(UdpSocket),
 }
 
-impl Door {
+impl PortListener {
     fn new(socket: Socket, protocol: PortProtocol) -> Self {
         match protocol {
             PortProtocol::Udp => Self::Datagram(socket.into()),
@@ -116,14 +116,14 @@ impl Door {
     }
 }
 
-fn published(net: &Net, id: &SandboxId) -> Result<Vec<BoundPort>> {
+fn published_ports(net: &Net, id: &SandboxId) -> Result<Vec<BoundPort>> {
     Ok(net.sandbox(id)?.ok_or_else(|| Error::SandboxNotFound { id: id.to_string() })?.ports)
 }
 
-fn open(net: &Net, id: &SandboxId) -> Result<Vec<(BoundPort, Door)>> {
-    let (published, mut opened) = (published(net, id)?, Vec::new());
+fn open_listeners(net: &Net, id: &SandboxId) -> Result<Vec<(BoundPort, PortListener)>> {
+    let (published, mut opened) = (published_ports(net, id)?, Vec::new());
     for port in &published {
-        let failed = |source| ports::refused(port, source);
+        let failed = |source| ports::bind_error(port, source);
         let bound =
             reservation::bind((port.host_ip, port.host_port, port.protocol), port.protocol == PortProtocol::Tcp);
         let Some(socket) = bound.map_err(failed)? else { continue };
@@ -131,21 +131,20 @@ fn open(net: &Net, id: &SandboxId) -> Result<Vec<(BoundPort, Door)>> {
         if port.protocol == PortProtocol::Tcp {
             socket.listen(ipv6_listeners::BACKLOG).map_err(failed)?;
         }
-        opened.push((port.clone(), Door::new(socket, port.protocol)));
+        opened.push((port.clone(), PortListener::new(socket, port.protocol)));
     }
     // Also listen on IPv6, if the host has it and the port is free.
-    let asked = net.record(id)?.intent.ports;
-    for port in published.iter().filter(|port| port.host_ip == Ipv4Addr::UNSPECIFIED && !port.is_for_ipv4_alone(&asked))
-    {
+    let asked = net.load_sandbox_record(id)?.intent.ports;
+    for port in published.iter().filter(|port| port.host_ip == Ipv4Addr::UNSPECIFIED && !port.is_ipv4_only(&asked)) {
         let socket = ipv6_listeners::listen(port.host_port, port.protocol).ok().flatten();
-        opened.extend(socket.map(|socket| (port.clone(), Door::new(socket, port.protocol))));
+        opened.extend(socket.map(|socket| (port.clone(), PortListener::new(socket, port.protocol))));
     }
     Ok(opened)
 }
 
 /// Matches inherited listening sockets to the container's published ports.
-fn take(net: &Net, id: &SandboxId, given: Vec<OwnedFd>) -> Result<Vec<(BoundPort, Door)>> {
-    let (published, mut taken) = (published(net, id)?, Vec::new());
+fn adopt_listeners(net: &Net, id: &SandboxId, given: Vec<OwnedFd>) -> Result<Vec<(BoundPort, PortListener)>> {
+    let (published, mut taken) = (published_ports(net, id)?, Vec::new());
     for socket in given.into_iter().map(Socket::from) {
         let address = socket.local_addr().ok().and_then(|address| address.as_socket());
         let is_stream = socket.r#type().is_ok_and(|kind| kind == Type::STREAM);
@@ -153,32 +152,32 @@ fn take(net: &Net, id: &SandboxId, given: Vec<OwnedFd>) -> Result<Vec<(BoundPort
         let wanted = address.map(|address| (address.port(), protocol));
         let mut everywhere = published.iter().filter(|port| port.host_ip.is_unspecified());
         let port = everywhere.find(|port| wanted == Some((port.host_port, port.protocol)));
-        taken.extend(port.map(|port| (port.clone(), Door::new(socket, protocol))));
+        taken.extend(port.map(|port| (port.clone(), PortListener::new(socket, protocol))));
     }
     Ok(taken)
 }
 
-async fn pass_streams(listener: TcpListener, target: Target) -> io::Result<()> {
+async fn proxy_tcp_listener(listener: TcpListener, target: Target) -> io::Result<()> {
     let listener = tokio::net::TcpListener::from_std(listener)?;
     let mut clients = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((client, _)) => drop(clients.spawn(pass_stream(client, target.clone()))),
-                Err(_) => tokio::time::sleep(PAUSE).await,
+                Ok((client, _)) => drop(clients.spawn(proxy_tcp_connection(client, target.clone()))),
+                Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
             },
             Some(_) = clients.join_next() => {}
         }
     }
 }
 
-async fn pass_stream(mut client: TcpStream, target: Target) -> io::Result<()> {
+async fn proxy_tcp_connection(mut client: TcpStream, target: Target) -> io::Result<()> {
     let mut server = TcpStream::connect(target.address()?).await?;
     tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop)
 }
 
 /// Each client gets its own socket to the container, which identifies the replies for that client.
-async fn pass_datagrams(socket: UdpSocket, find: impl Fn() -> io::Result<SocketAddr>) -> io::Result<()> {
+async fn proxy_udp(socket: UdpSocket, find: impl Fn() -> io::Result<SocketAddr>) -> io::Result<()> {
     let socket = Arc::new(Datagrams::from_std(socket)?);
     let mut ways: HashMap<SocketAddr, Arc<Datagrams>> = HashMap::new();
     let mut answers = JoinSet::new();
@@ -190,7 +189,7 @@ async fn pass_datagrams(socket: UdpSocket, find: impl Fn() -> io::Result<SocketA
                 // An error here concerns a datagram sent earlier.
                 let Ok((length, client)) = received else { continue };
                 let mut found = None;
-                if !ways.contains_key(&client) || looked.elapsed() >= TRUST {
+                if !ways.contains_key(&client) || looked.elapsed() >= ADDRESS_CACHE_TTL {
                     (found, looked) = (find().ok(), Instant::now());
                 }
                 // Draining ports have no address, and keep their existing clients.
@@ -203,8 +202,8 @@ async fn pass_datagrams(socket: UdpSocket, find: impl Fn() -> io::Result<SocketA
                     Some(way) => Arc::clone(way),
                     None => {
                         let Some(address) = found else { continue };
-                        let Ok(way) = way_to(address).await else { continue };
-                        answers.spawn(pass_answers(Arc::clone(&way), Arc::clone(&socket), client));
+                        let Ok(way) = connect_udp(address).await else { continue };
+                        answers.spawn(relay_udp_replies(Arc::clone(&way), Arc::clone(&socket), client));
                         ways.insert(client, Arc::clone(&way));
                         way
                     }
@@ -216,7 +215,7 @@ async fn pass_datagrams(socket: UdpSocket, find: impl Fn() -> io::Result<SocketA
     }
 }
 
-async fn way_to(address: SocketAddr) -> io::Result<Arc<Datagrams>> {
+async fn connect_udp(address: SocketAddr) -> io::Result<Arc<Datagrams>> {
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let way = Datagrams::bind((any, 0)).await?;
     way.connect(address).await?;
@@ -224,9 +223,9 @@ async fn way_to(address: SocketAddr) -> io::Result<Arc<Datagrams>> {
 }
 
 /// Relays replies to a client until they time out, then returns its address.
-async fn pass_answers(way: Arc<Datagrams>, socket: Arc<Datagrams>, client: SocketAddr) -> SocketAddr {
+async fn relay_udp_replies(way: Arc<Datagrams>, socket: Arc<Datagrams>, client: SocketAddr) -> SocketAddr {
     let mut buffer = vec![0; DATAGRAM_MAX];
-    while let Ok(Ok(length)) = tokio::time::timeout(SILENCE, way.recv(&mut buffer)).await {
+    while let Ok(Ok(length)) = tokio::time::timeout(UDP_IDLE_TIMEOUT, way.recv(&mut buffer)).await {
         socket.send_to(&buffer[..length], client).await.ok();
     }
     client
@@ -248,11 +247,11 @@ mod tests {
         let next = Datagrams::bind("[::1]:0").await.or(Datagrams::bind("127.0.0.1:0").await).unwrap();
         let (moves, place) = tokio::sync::watch::channel(first.local_addr().unwrap());
         let mut passing = JoinSet::new();
-        passing.spawn(pass_datagrams(door, move || Ok(*place.borrow())));
+        passing.spawn(proxy_udp(door, move || Ok(*place.borrow())));
         for server in [&first, &next] {
             moves.send(server.local_addr().unwrap()).unwrap();
             tokio::time::pause();
-            tokio::time::advance(TRUST).await;
+            tokio::time::advance(ADDRESS_CACHE_TTL).await;
             tokio::time::resume();
             let exchange = async {
                 let mut octets = [0; 8];
@@ -261,7 +260,7 @@ mod tests {
                 server.send_to(b"answer", way).await.unwrap();
                 client.recv(&mut octets).await.unwrap()
             };
-            assert_eq!(tokio::time::timeout(SILENCE / 3, exchange).await.unwrap(), 6);
+            assert_eq!(tokio::time::timeout(UDP_IDLE_TIMEOUT / 3, exchange).await.unwrap(), 6);
         }
     }
 }

@@ -15,7 +15,7 @@ pub(crate) trait Kernel {
 }
 
 /// Carries out all operations, or those before the first that fails.
-pub(crate) fn up(kernel: &mut dyn Kernel, ops: &[Op]) -> Result<()> {
+pub(crate) fn execute_until_error(kernel: &mut dyn Kernel, ops: &[Op]) -> Result<()> {
     for op in ops {
         tracing::debug!(?op, "apply");
         kernel.execute(op)?;
@@ -24,7 +24,7 @@ pub(crate) fn up(kernel: &mut dyn Kernel, ops: &[Op]) -> Result<()> {
 }
 
 /// Executes all operations, skipping the rest of a part once one of its operations fails. Returns the failed parts.
-pub(crate) fn up_in_parts<P: Ord>(
+pub(crate) fn execute_by_failure_domain<P: Ord>(
     kernel: &mut dyn Kernel,
     ops: &[Op],
     part_of: impl Fn(&Op) -> P,
@@ -44,7 +44,7 @@ pub(crate) fn up_in_parts<P: Ord>(
 }
 
 /// Carries out all operations, whatever fails.
-pub(crate) fn down(kernel: &mut dyn Kernel, ops: &[Op]) -> Result<()> {
+pub(crate) fn execute_best_effort(kernel: &mut dyn Kernel, ops: &[Op]) -> Result<()> {
     let mut failures = Vec::new();
     for op in ops {
         tracing::debug!(?op, "apply");

@@ -13,46 +13,46 @@ use std::time::{Duration, Instant};
 
 use crate::files::NetPaths;
 use crate::kernel::netlink::monitor;
-use crate::kernel::netlink::monitor::Notices;
+use crate::kernel::netlink::monitor::NetlinkMonitor;
 use crate::kernel::netlink::{NetlinkSocket, Protocol};
 use crate::model::op::Op;
-use crate::model::{LinkKind, Place, Plan, Reach, Scope};
+use crate::model::{LinkKind, NetnsId, NetnsScope, Plan, Scope};
 use crate::plan;
 use crate::reconcile::failure_domains::is_sandbox;
 use crate::reconcile::failure_domains::{Part, Parts};
 
 /// All namespaces are still scanned at this interval: some settings, such as `fwmark_reflect`, change without
 /// notification.
-const TRUST: Duration = Duration::from_secs(600);
+const RESCAN_ALL_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Containers' namespaces with their NSIDs and plans.
-type Shares = BTreeMap<Place, (i32, Plan)>;
+type TrackedNamespaces = BTreeMap<NetnsId, (i32, Plan)>;
 
 /// The state kept between scans. The default skips nothing.
 #[derive(Debug, Default)]
-pub(crate) struct Vigil {
+pub(crate) struct ChangeTracker {
     /// With the moment at which listening began.
-    notices: Option<(Notices, Instant)>,
+    notices: Option<(NetlinkMonitor, Instant)>,
     /// The namespaces that matched the plan in the last scan.
-    whole: Shares,
+    whole: TrackedNamespaces,
     /// So was the host's own namespace.
     is_host_whole: bool,
 }
 
 /// One scan.
 #[derive(Debug, Default)]
-pub(crate) struct Round {
-    shares: Shares,
-    spared: BTreeSet<Place>,
+pub(crate) struct Scan {
+    shares: TrackedNamespaces,
+    spared: BTreeSet<NetnsId>,
     /// Whether their veth ends in the host's namespace are skipped too.
     with_ports: bool,
 }
 
-impl Vigil {
+impl ChangeTracker {
     /// Listens in the namespace of the calling thread, if that can be done.
     pub(crate) fn listen(&mut self) -> &mut Self {
-        if self.notices.as_ref().is_none_or(|(_, since)| since.elapsed() > TRUST) {
-            let opened = Notices::open()
+        if self.notices.as_ref().is_none_or(|(_, since)| since.elapsed() > RESCAN_ALL_INTERVAL) {
+            let opened = NetlinkMonitor::open()
                 .inspect_err(|failure| tracing::debug!(%failure, "cannot subscribe to netlink notifications"));
             *self = Self { notices: opened.ok().map(|notices| (notices, Instant::now())), ..Self::default() };
         }
@@ -60,31 +60,31 @@ impl Vigil {
     }
 
     /// Starts a scan for `desired`. Unless it [ends](Self::end), the next scan skips nothing.
-    pub(crate) fn begin(&mut self, paths: &NetPaths, desired: &Plan) -> Round {
+    pub(crate) fn start_scan(&mut self, paths: &NetPaths, desired: &Plan) -> Scan {
         let whole = std::mem::take(&mut self.whole);
-        let Some((notices, _)) = &self.notices else { return Round::default() };
-        let shares = shares(paths, desired).unwrap_or_default();
-        let Ok(stirred) = notices.take() else {
+        let Some((notices, _)) = &self.notices else { return Scan::default() };
+        let shares = tracked_namespaces(paths, desired).unwrap_or_default();
+        let Ok(stirred) = notices.drain() else {
             // This scan must still count: under this much churn, another follows under the lock.
             self.notices = None;
             self.listen();
-            return Round { shares, ..Round::default() };
+            return Scan { shares, ..Scan::default() };
         };
         let is_calm = |number| !stirred.routing.contains(&Some(number)) && !stirred.rules.contains(&Some(number));
         let spared = shares.iter().filter(|(place, share)| is_calm(share.0) && whole.get(place) == Some(share));
         let spared = spared.map(|(place, _)| place.clone()).collect();
         // The host's own may have a number, too.
         let numbers: BTreeSet<Option<i32>> = shares.values().map(|(number, _)| Some(*number)).collect();
-        Round { with_ports: self.is_host_whole && stirred.routing.is_subset(&numbers), shares, spared }
+        Scan { with_ports: self.is_host_whole && stirred.routing.is_subset(&numbers), shares, spared }
     }
 
     /// Records the result of a scan, which found `ops` to be necessary.
-    pub(crate) fn end(&mut self, round: Round, desired: &Plan, ops: &[Op]) {
+    pub(crate) fn finish_scan(&mut self, round: Scan, desired: &Plan, ops: &[Op]) {
         (self.whole, self.is_host_whole) = (round.shares, true);
         let parts = Parts::new(None, desired);
         for op in ops {
-            match parts.of(op) {
-                Part::Leg(name, _) | Part::Other(name) => _ = self.whole.remove(&Place::Named(name)),
+            match parts.part_of_op(op) {
+                Part::Leg(name, _) | Part::Other(name) => _ = self.whole.remove(&NetnsId::Named(name)),
                 Part::Host => self.is_host_whole = false,
                 Part::Network(_) => {}
             }
@@ -92,19 +92,19 @@ impl Vigil {
     }
 }
 
-impl Round {
+impl Scan {
     /// The part of the plan that still has to be observed; `scope` is narrowed to it.
-    pub(crate) fn rest(&self, desired: &Plan, scope: &mut Scope) -> Plan {
+    pub(crate) fn remaining_plan(&self, desired: &Plan, scope: &mut Scope) -> Plan {
         scope.retain(|place, _| !self.spared.contains(place));
         let rest = desired.places.iter().filter(|(place, _)| !self.spared.contains(place));
         let mut rest = Plan { places: rest.map(|(place, space)| (place.clone(), space.clone())).collect() };
         let shares = self.spared.iter().filter(|_| self.with_ports).filter_map(|place| self.shares.get(place));
-        for ports in shares.filter_map(|(_, share)| share.places.get(&Place::Host)) {
+        for ports in shares.filter_map(|(_, share)| share.places.get(&NetnsId::Host)) {
             for port in ports.links.keys() {
-                let host = rest.space(&Place::Host);
+                let host = rest.namespace_mut(&NetnsId::Host);
                 host.links.remove(port);
-                host.sysctls.remove(&plan::without_ipv6(port));
-                if let Some(Reach::Links { names, .. }) = scope.get_mut(&Place::Host) {
+                host.sysctls.remove(&plan::disable_ipv6_sysctl(port));
+                if let Some(NetnsScope::Links { names, .. }) = scope.get_mut(&NetnsId::Host) {
                     names.remove(port);
                 }
             }
@@ -114,7 +114,7 @@ impl Round {
 
     /// If a veth pair's inner end was skipped, takes its existing outer end to be as `desired`: neither is replaced
     /// without the other.
-    pub(crate) fn pair_up(&self, observed: &mut Plan, desired: &Plan) {
+    pub(crate) fn fill_in_veth_peers(&self, observed: &mut Plan, desired: &Plan) {
         for (place, space) in &mut observed.places {
             for (name, link) in &mut space.links {
                 let planned = desired.places.get(place).and_then(|space| space.links.get(name)).map(|link| &link.kind);
@@ -130,21 +130,21 @@ impl Round {
 }
 
 /// The plans of the namespaces that have an NSID. The others are assigned one and included next time.
-fn shares(paths: &NetPaths, desired: &Plan) -> io::Result<Shares> {
-    let (socket, mut shares) = (NetlinkSocket::open(Protocol::Route)?, Shares::new());
+fn tracked_namespaces(paths: &NetPaths, desired: &Plan) -> io::Result<TrackedNamespaces> {
+    let (socket, mut shares) = (NetlinkSocket::open(Protocol::Route)?, TrackedNamespaces::new());
     for (place, space) in desired.places.iter().filter(|(place, _)| is_sandbox(place)) {
-        let Place::Named(name) = place else { continue };
+        let NetnsId::Named(name) = place else { continue };
         // It may be being removed.
         let Ok(namespace) = File::open(paths.namespace(name)) else { continue };
-        let Ok(Some(number)) = monitor::number(&socket, namespace.as_fd()) else {
-            monitor::give_number(&socket, namespace.as_fd()).ok();
+        let Ok(Some(number)) = monitor::get_nsid(&socket, namespace.as_fd()) else {
+            monitor::assign_nsid(&socket, namespace.as_fd()).ok();
             continue;
         };
         let mut share = Plan { places: [(place.clone(), space.clone())].into() };
         for link in space.links.values() {
             if let LinkKind::Veth { peer: Some((outside, port)), .. } = &link.kind {
                 let planned = desired.places.get(outside).and_then(|space| space.links.get(port));
-                share.space(outside).links.extend(planned.map(|link| (port.clone(), link.clone())));
+                share.namespace_mut(outside).links.extend(planned.map(|link| (port.clone(), link.clone())));
             }
         }
         shares.insert(place.clone(), (number, share));

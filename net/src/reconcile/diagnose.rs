@@ -12,22 +12,22 @@ use skep_common::files::{FileError, remove_replaced};
 
 use crate::error::{Error, Result};
 use crate::host::firewalld;
-use crate::kernel::descriptors::have_descriptors;
-use crate::kernel::ping::{Heard, are_datagrams_spoilt, probe};
+use crate::kernel::descriptors::raise_open_file_limit;
+use crate::kernel::ping::{ProbeReplies, is_udp_corrupted, probe};
 use crate::kernel::sysctl;
-use crate::model::Place;
+use crate::model::NetnsId;
 use crate::model::intent::OverlayIntent;
 use crate::model::names;
 use crate::model::results::{Finding, NodeReport};
 use crate::net::Net;
 use crate::plan;
-use crate::reconcile::change_tracker::Vigil;
+use crate::reconcile::change_tracker::ChangeTracker;
 use crate::reconcile::linux::Linux;
-use crate::reconcile::neighbours::too_small;
+use crate::reconcile::neighbours::low_table_limits;
 use crate::state::NodeRecord;
 
 /// The conntrack table usage, in percent, from which it is reported.
-const CONNECTIONS_FULL: u64 = 80;
+const CONNTRACK_WARN_PERCENT: u64 = 80;
 /// A lower open file limit is reported: each network takes a few descriptors, each published port and client one.
 const DESCRIPTORS_MIN: usize = 16_384;
 
@@ -37,20 +37,23 @@ impl Net {
     /// # Errors
     /// The state or the kernel cannot be read.
     pub fn examine(&self, repair: bool) -> Result<Vec<Finding>> {
-        self.at_home(|| {
-            let mut findings = self.compare(repair)?;
+        self.in_host_netns(|| {
+            let mut findings = self.check_kernel_drift(repair)?;
             if repair {
-                firewalld::let_through(&plan::bridges_in_use(&self.state()?));
+                firewalld::trust_bridges(&plan::bridges_in_use(&self.state()?));
             }
             if let Some(record) = self.node()? {
-                findings.extend(nodes_of_one_address(&record));
-                findings.extend(clashes(&record, &self.surroundings(record.intent.data_path_address)?.routes));
-                findings.extend(self.mesh_over_ipv6(&record)?);
-                findings.extend(self.unreachable(&record));
-                findings.extend(self.spoilt_checksums(&record, repair)?);
+                findings.extend(check_duplicate_node_addresses(&record));
+                findings.extend(check_subnet_overlaps(
+                    &record,
+                    &self.underlay_info(record.intent.data_path_address)?.routes,
+                ));
+                findings.extend(self.check_mesh_ipv6(&record)?);
+                findings.extend(self.check_tunnel_reachability(&record));
+                findings.extend(self.check_tunnel_checksums(&record, repair)?);
             }
             findings.extend(self.diagnose()?);
-            findings.extend(connections());
+            findings.extend(check_conntrack_usage());
             Ok(findings)
         })
     }
@@ -61,26 +64,26 @@ impl Net {
     /// The kernel cannot be read.
     pub fn examine_machine(&self) -> Result<Vec<Finding>> {
         let mut findings = self.diagnose()?;
-        findings.extend(connections());
-        findings.extend(few_neighbours(&too_small(|path| sysctl::read(path).ok())));
-        findings.extend(few_descriptors(have_descriptors()));
+        findings.extend(check_conntrack_usage());
+        findings.extend(neighbour_table_finding(&low_table_limits(|path| sysctl::read(path).ok())));
+        findings.extend(open_file_limit_finding(raise_open_file_limit()));
         Ok(findings)
     }
 
     /// Where the kernel is not as planned.
-    fn compare(&self, repair: bool) -> Result<Vec<Finding>> {
-        let _lock = self.paths.hold()?;
+    fn check_kernel_drift(&self, repair: bool) -> Result<Vec<Finding>> {
+        let _lock = self.paths.acquire_lock()?;
         if repair {
             // Retry the features that the kernel rejected earlier.
-            remove_replaced(&self.paths.unguarded())?;
-            remove_replaced(&self.paths.untimed())?;
+            remove_replaced(&self.paths.no_bridge_rules_marker())?;
+            remove_replaced(&self.paths.no_service_timeouts_marker())?;
         }
         let state = self.state()?;
         let mut linux = Linux::new(&self.paths);
-        let (_, ops) = self.look(&state, &mut Vigil::default(), &mut linux)?;
+        let (_, ops) = self.scan_and_diff(&state, &mut ChangeTracker::default(), &mut linux)?;
         let mut report = NodeReport::default();
         if repair && !ops.is_empty() {
-            self.repair(&state, false, &mut Vigil::default(), &mut linux, &mut report)?;
+            self.repair(&state, false, &mut ChangeTracker::default(), &mut linux, &mut report)?;
         }
         let is_repaired = repair && report.failures.is_empty();
         let remedy = match (repair, state.node.is_some()) {
@@ -104,7 +107,7 @@ impl Net {
     }
 
     /// Reports if local IPv6 clients cannot reach services' published ports, although the routing mesh has IPv6.
-    fn mesh_over_ipv6(&self, record: &NodeRecord) -> Result<Option<Finding>> {
+    fn check_mesh_ipv6(&self, record: &NodeRecord) -> Result<Option<Finding>> {
         if record.intent.services.iter().all(|service| service.ports.is_empty()) {
             return Ok(None);
         }
@@ -119,17 +122,17 @@ impl Net {
     }
 
     /// Reports nodes that do not respond through the tunnels, or not to MTU-sized packets.
-    fn unreachable(&self, record: &NodeRecord) -> Vec<Finding> {
-        let mut ways: BTreeMap<Place, (u32, BTreeMap<Ipv4Addr, Ipv4Addr>)> = BTreeMap::new();
+    fn check_tunnel_reachability(&self, record: &NodeRecord) -> Vec<Finding> {
+        let mut ways: BTreeMap<NetnsId, (u32, BTreeMap<Ipv4Addr, Ipv4Addr>)> = BTreeMap::new();
         let mut known = Vec::new();
         // All nodes are on the mesh's network; where it is missing, others do.
         let mut networks: Vec<&OverlayIntent> = record.intent.networks.iter().collect();
         networks.sort_by_key(|network| !network.ingress);
         for network in networks.into_iter().filter(|network| network.lb_address.is_some()) {
-            for (node, balancer) in balancers(record, network) {
+            for (node, balancer) in remote_balancers(record, network) {
                 if !known.contains(&node) {
                     known.push(node);
-                    let way = ways.entry(plan::balancer_place(network));
+                    let way = ways.entry(plan::balancer_namespace(network));
                     way.or_insert_with(|| (record.mtu(network), BTreeMap::new())).1.insert(balancer, node);
                 }
             }
@@ -138,13 +141,13 @@ impl Net {
         let (mut findings, mut reached) = (Vec::new(), Vec::new());
         for (place, (mtu, balancers)) in &ways {
             let targets: Vec<Ipv4Addr> = balancers.keys().copied().collect();
-            let heard = linux.inside(place, || probe(&targets, *mtu)).map_err(|error| chain_of(&error));
+            let heard = linux.run_in_namespace(place, || probe(&targets, *mtu)).map_err(|error| chain_of(&error));
             let heard = heard.and_then(|heard| heard.map_err(|error| error.to_string()));
             match heard {
                 Ok(heard) => {
                     for (balancer, node) in balancers {
                         let heard = heard.get(balancer).copied().unwrap_or_default();
-                        findings.extend(silence(heard, *node, record.intent.data_path_port, *mtu));
+                        findings.extend(probe_finding(heard, *node, record.intent.data_path_port, *mtu));
                         reached.extend(heard.large.then_some(*node));
                     }
                 }
@@ -154,14 +157,14 @@ impl Net {
                 )),
             }
         }
-        findings.extend(reached_in_pieces(record, &reached));
+        findings.extend(check_fragmentation(record, &reached));
         findings
     }
 
     /// Some virtual NICs compute wrong checksums for encapsulated packets: pings pass, and nothing else does.
-    fn spoilt_checksums(&self, record: &NodeRecord, repair: bool) -> Result<Option<Finding>> {
+    fn check_tunnel_checksums(&self, record: &NodeRecord, repair: bool) -> Result<Option<Finding>> {
         // A failure to probe has already been reported.
-        let are_spoilt = || matches!(self.are_checksums_spoilt(record), Ok(Some(true)));
+        let are_spoilt = || matches!(self.probe_checksum_corruption(record), Ok(Some(true)));
         if !are_spoilt() {
             return Ok(None);
         }
@@ -171,7 +174,7 @@ impl Net {
             "`--repair` disables checksum offload for overlays",
         );
         if repair {
-            self.make_checksums(record)?;
+            self.disable_checksum_offload(record)?;
             finding.repaired = !are_spoilt();
             finding.remedy = match finding.repaired {
                 true => String::new(),
@@ -182,19 +185,19 @@ impl Net {
     }
 
     /// Whether only pings reach some other nodes through the tunnels; `None` where none of them answers.
-    fn are_checksums_spoilt(&self, record: &NodeRecord) -> Result<Option<bool>> {
-        let Some((place, neighbours)) = neighbours(record) else { return Ok(None) };
+    fn probe_checksum_corruption(&self, record: &NodeRecord) -> Result<Option<bool>> {
+        let Some((place, neighbours)) = checksum_probe_targets(record) else { return Ok(None) };
         let failed = |source| Error::Observe { what: "answers of other nodes", place: place.to_string(), source };
-        Linux::new(&self.paths).inside(&place, || are_datagrams_spoilt(&neighbours))?.map_err(failed)
+        Linux::new(&self.paths).run_in_namespace(&place, || is_udp_corrupted(&neighbours))?.map_err(failed)
     }
 
     /// Disables checksum offload for current and future tunnels.
-    fn make_checksums(&self, record: &NodeRecord) -> Result<()> {
+    fn disable_checksum_offload(&self, record: &NodeRecord) -> Result<()> {
         let (state, linux) = (self.state()?, Linux::new(&self.paths));
-        let marker = self.paths.checksums();
+        let marker = self.paths.bad_checksums_marker();
         std::fs::write(&marker, []).map_err(FileError::context("write", marker))?;
         for network in &record.intent.networks {
-            let made = linux.make_checksums(&state.overlay_place(&network.id), names::OVERLAY_VXLAN);
+            let made = linux.disable_checksum_offload(&state.overlay_namespace(&network.id), names::OVERLAY_VXLAN);
             if let Err(failure) = made {
                 tracing::warn!(%failure, network.name = network.name, "cannot disable checksum offload");
             }
@@ -207,44 +210,50 @@ impl Net {
     ///
     /// # Errors
     /// It cannot be tried.
-    pub fn try_checksums(&self) -> Result<bool> {
+    pub fn probe_and_fix_checksums(&self) -> Result<bool> {
         let Some(record) = self.node()? else { return Ok(false) };
-        let are_spoilt = self.are_checksums_spoilt(&record)?;
+        let are_spoilt = self.probe_checksum_corruption(&record)?;
         if are_spoilt == Some(true) {
             tracing::warn!("this machine's network card corrupts checksums in tunnels: disabling checksum offload");
-            self.make_checksums(&record)?;
+            self.disable_checksum_offload(&record)?;
         }
         Ok(are_spoilt.is_some())
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `probe_and_fix_checksums`")]
+    pub fn try_checksums(&self) -> Result<bool> {
+        self.probe_and_fix_checksums()
     }
 }
 
 /// The number of nodes to probe with datagrams: even if all nodes probe at once, none gets more probes than it will
 /// answer.
-const NEIGHBOURS: usize = 3;
+const PROBED_NODES_MAX: usize = 3;
 
 /// The balancers of the nodes whose addresses follow this one's, and the place from which they are reached.
-fn neighbours(record: &NodeRecord) -> Option<(Place, Vec<Ipv4Addr>)> {
+fn checksum_probe_targets(record: &NodeRecord) -> Option<(NetnsId, Vec<Ipv4Addr>)> {
     let balanced = record.intent.networks.iter().filter(|network| network.lb_address.is_some());
     let network = balanced.max_by_key(|network| network.ingress)?;
-    let mut others = balancers(record, network);
+    let mut others = remote_balancers(record, network);
     others.sort_by_key(|(node, _)| (*node < record.intent.data_path_address, *node));
-    let nearest = others.into_iter().map(|(_, balancer)| balancer).take(NEIGHBOURS);
-    Some((plan::balancer_place(network), nearest.collect()))
+    let nearest = others.into_iter().map(|(_, balancer)| balancer).take(PROBED_NODES_MAX);
+    Some((plan::balancer_namespace(network), nearest.collect()))
 }
 
 /// The other nodes' balancers on a network, by node.
-fn balancers(record: &NodeRecord, network: &OverlayIntent) -> Vec<(Ipv4Addr, Ipv4Addr)> {
+fn remote_balancers(record: &NodeRecord, network: &OverlayIntent) -> Vec<(Ipv4Addr, Ipv4Addr)> {
     let own = record.intent.data_path_address;
-    let balancers = record.intent.endpoints.of(&network.id, None).filter(|endpoint| endpoint.names.is_empty());
+    let balancers = record.intent.endpoints.for_service(&network.id, None).filter(|endpoint| endpoint.names.is_empty());
     balancers.map(|it| (it.node_address, it.address)).filter(|(node, _)| *node != own).collect()
 }
 
 /// Reports nodes that advertise the same address: each gets the other's traffic.
-fn nodes_of_one_address(record: &NodeRecord) -> Vec<Finding> {
+fn check_duplicate_node_addresses(record: &NodeRecord) -> Vec<Finding> {
     let mut findings = Vec::new();
     for network in record.intent.networks.iter().filter(|network| network.ingress) {
         let mut count: BTreeMap<Ipv4Addr, usize> = BTreeMap::new();
-        for (node, _) in balancers(record, network) {
+        for (node, _) in remote_balancers(record, network) {
             *count.entry(node).or_default() += 1;
         }
         for (node, count) in count.into_iter().filter(|(_, count)| *count > 1) {
@@ -258,7 +267,7 @@ fn nodes_of_one_address(record: &NodeRecord) -> Vec<Finding> {
 }
 
 /// Reports overlay subnets that overlap a route of this host, which may have joined after they were created.
-fn clashes(record: &NodeRecord, routes: &[Ipv4Net]) -> Vec<Finding> {
+fn check_subnet_overlaps(record: &NodeRecord, routes: &[Ipv4Net]) -> Vec<Finding> {
     // Two /1 routes are a default route, as VPNs set it.
     let routes = || routes.iter().filter(|route| route.prefix_len() > 1);
     let mut findings = Vec::new();
@@ -279,48 +288,51 @@ fn clashes(record: &NodeRecord, routes: &[Ipv4Net]) -> Vec<Finding> {
     findings
 }
 
-fn silence(heard: Heard, node: Ipv4Addr, port: u16, mtu: u32) -> Option<Finding> {
+fn probe_finding(heard: ProbeReplies, node: Ipv4Addr, port: u16, mtu: u32) -> Option<Finding> {
     match heard {
-        Heard { small: false, large: false } => Some(Finding {
+        ProbeReplies { small: false, large: false } => Some(Finding {
             problem: format!("node {node} does not answer through the tunnel"),
             remedy: format!("see whether it is up, and open {port}/udp between the nodes, in both directions"),
             repaired: false,
             silent_node: Some(node),
         }),
-        Heard { large: false, .. } => Some(Finding::new(
+        ProbeReplies { large: false, .. } => Some(Finding::new(
             format!("packets of {mtu} octets do not come through the tunnel to node {node}, smaller ones do"),
-            ONE_MTU,
+            MTU_REMEDY,
         )),
-        Heard { .. } => None,
+        ProbeReplies { .. } => None,
     }
 }
 
 /// What to do where packets are longer than the links between nodes allow.
-const ONE_MTU: &str = "give the links between the nodes one MTU, or networks a smaller one: `network create --opt \
+const MTU_REMEDY: &str = "give the links between the nodes one MTU, or networks a smaller one: `network create --opt \
                        com.docker.network.driver.mtu=1400`";
 
 /// Reports reachable nodes to which tunnel packets are fragmented, which is slow and often blocked by firewalls. The
 /// kernel allows fragmentation for tunnels, so the nodes are probed outside them; nodes that ignore pings are skipped.
-fn reached_in_pieces(record: &NodeRecord, nodes: &[Ipv4Addr]) -> Vec<Finding> {
+fn check_fragmentation(record: &NodeRecord, nodes: &[Ipv4Addr]) -> Vec<Finding> {
     let longest = record.intent.networks.iter().map(|network| record.outer_length(network)).max();
     let Some(length) = longest.filter(|_| !nodes.is_empty()) else { return Vec::new() };
     let heard = probe(nodes, length).unwrap_or_default().into_iter();
     let in_pieces = heard.filter(|(_, heard)| heard.small && !heard.large);
-    let finding = |(node, _): (Ipv4Addr, Heard)| {
-        Finding::new(format!("tunnel-sized packets of {length} octets reach node {node} only when fragmented"), ONE_MTU)
+    let finding = |(node, _): (Ipv4Addr, ProbeReplies)| {
+        Finding::new(
+            format!("tunnel-sized packets of {length} octets reach node {node} only when fragmented"),
+            MTU_REMEDY,
+        )
     };
     in_pieces.map(finding).collect()
 }
 
 /// Reports a nearly full conntrack table.
-fn connections() -> Option<Finding> {
+fn check_conntrack_usage() -> Option<Finding> {
     let read = |name: &str| sysctl::read(&format!("net/netfilter/{name}")).ok()?.trim().parse::<u64>().ok();
-    many_connections(read("nf_conntrack_count")?, read("nf_conntrack_max")?)
+    conntrack_finding(read("nf_conntrack_count")?, read("nf_conntrack_max")?)
 }
 
 /// A `limit` of 0 is none.
-fn many_connections(count: u64, limit: u64) -> Option<Finding> {
-    (limit > 0 && count.saturating_mul(100) >= limit.saturating_mul(CONNECTIONS_FULL)).then(|| {
+fn conntrack_finding(count: u64, limit: u64) -> Option<Finding> {
+    (limit > 0 && count.saturating_mul(100) >= limit.saturating_mul(CONNTRACK_WARN_PERCENT)).then(|| {
         Finding::new(
             format!(
                 "{count} of {limit} connections that the kernel can track are in use; beyond, new ones are dropped"
@@ -331,7 +343,7 @@ fn many_connections(count: u64, limit: u64) -> Option<Finding> {
 }
 
 /// Reports the neighbour table sysctls that are too `small`, each with its recommended value.
-fn few_neighbours(small: &[(String, u32)]) -> Option<Finding> {
+fn neighbour_table_finding(small: &[(String, u32)]) -> Option<Finding> {
     let settings: Vec<String> = small.iter().map(|(path, least)| format!("{path}={least}")).collect();
     (!settings.is_empty()).then(|| {
         Finding::new(
@@ -341,7 +353,7 @@ fn few_neighbours(small: &[(String, u32)]) -> Option<Finding> {
     })
 }
 
-fn few_descriptors(most: usize) -> Option<Finding> {
+fn open_file_limit_finding(most: usize) -> Option<Finding> {
     (most < DESCRIPTORS_MIN).then(|| {
         Finding::new(
             format!("processes started from here may open {most} files: too few for many networks and published ports"),
@@ -357,7 +369,9 @@ mod tests {
     #[test]
     fn who_does_not_answer_is_told_of() {
         let node = Ipv4Addr::new(192, 168, 0, 7);
-        let problem = |small, large| silence(Heard { small, large }, node, 4789, 1450).map(|finding| finding.problem);
+        let problem = |small, large| {
+            probe_finding(ProbeReplies { small, large }, node, 4789, 1450).map(|finding| finding.problem)
+        };
         assert_eq!(problem(true, true), None);
         assert!(problem(false, false).is_some_and(|problem| problem.contains("192.168.0.7 does not answer")));
         assert!(problem(true, false).is_some_and(|problem| problem.contains("1450 octets")));
@@ -365,14 +379,16 @@ mod tests {
 
     #[test]
     fn a_table_of_connections_that_is_nearly_full_is_told_of() {
-        assert!(many_connections(799, 1000).is_none() && many_connections(5, 0).is_none());
-        assert!(many_connections(800, 1000).is_some_and(|it| it.problem.starts_with("800 of 1000") && it.remedy.ends_with("nf_conntrack_max=4000")));
+        assert!(conntrack_finding(799, 1000).is_none() && conntrack_finding(5, 0).is_none());
+        assert!(conntrack_finding(800, 1000).is_some_and(|it| it.problem.starts_with("800 of 1000") && it.remedy.ends_with("nf_conntrack_max=4000")));
     }
 
     #[test]
     fn low_limits_are_told_of() {
-        assert!(few_descriptors(4096).is_some() && few_descriptors(DESCRIPTORS_MIN).is_none());
-        assert!(few_neighbours(&[]).is_none());
-        assert!(few_neighbours(&[("a/b".to_owned(), 7)]).is_some_and(|it| it.remedy.ends_with("sysctl -w a/b=7")));
+        assert!(open_file_limit_finding(4096).is_some() && open_file_limit_finding(DESCRIPTORS_MIN).is_none());
+        assert!(neighbour_table_finding(&[]).is_none());
+        assert!(
+            neighbour_table_finding(&[("a/b".to_owned(), 7)]).is_some_and(|it| it.remedy.ends_with("sysctl -w a/b=7"))
+        );
     }
 }

@@ -15,7 +15,7 @@ use crate::model::intent::{NodeIntent, PublishedPort, ServiceIntent};
 use crate::model::names;
 use crate::model::op::Op;
 use crate::model::results::NodeFailure;
-use crate::model::{LinkKind, Place, Plan};
+use crate::model::{LinkKind, NetnsId, Plan};
 use crate::plan;
 
 /// A part of the data plane.
@@ -34,9 +34,9 @@ pub(crate) enum Part {
 /// Which namespace, and which link, belongs to which part.
 #[derive(Debug)]
 pub(crate) struct Parts {
-    places: BTreeMap<Place, NetworkId>,
+    places: BTreeMap<NetnsId, NetworkId>,
     /// Outer ends of pairs, and the inner ones.
-    ends: BTreeMap<(Place, String), (Place, String)>,
+    ends: BTreeMap<(NetnsId, String), (NetnsId, String)>,
 }
 
 impl Parts {
@@ -44,8 +44,8 @@ impl Parts {
     pub(crate) fn new(intent: Option<&NodeIntent>, plan: &Plan) -> Self {
         let networks = intent.into_iter().flat_map(|intent| &intent.networks);
         let places = networks.flat_map(|network| {
-            let own = Place::Named(names::overlay_namespace(&network.id));
-            [own, plan::balancer_place(network)].map(|place| (place, network.id.clone()))
+            let own = NetnsId::Named(names::overlay_namespace(&network.id));
+            [own, plan::balancer_namespace(network)].map(|place| (place, network.id.clone()))
         });
         let mut ends = BTreeMap::new();
         for (place, space) in &plan.places {
@@ -59,26 +59,26 @@ impl Parts {
     }
 
     /// The part that an operation belongs to.
-    pub(crate) fn of(&self, op: &Op) -> Part {
-        let Some(link) = op.link() else { return self.of_place(op.place(), None) };
-        let own = (op.place(), link.to_owned());
+    pub(crate) fn part_of_op(&self, op: &Op) -> Part {
+        let Some(link) = op.link() else { return self.part_of_namespace(op.namespace(), None) };
+        let own = (op.namespace(), link.to_owned());
         let (place, link) = self.ends.get(&own).cloned().unwrap_or(own);
-        self.of_place(place, Some(link))
+        self.part_of_namespace(place, Some(link))
     }
 
     /// Where a part's operations are.
-    pub(crate) fn places(&self, part: &Part, ops: &[Op]) -> BTreeSet<Place> {
-        let own = ops.iter().filter(|op| self.of(op) == *part);
-        let inner = |op: &Op| self.ends.get(&(op.place(), op.link()?.to_owned())).map(|(place, _)| place.clone());
-        own.flat_map(|op| std::iter::once(op.place()).chain(inner(op))).collect()
+    pub(crate) fn namespaces_of_part(&self, part: &Part, ops: &[Op]) -> BTreeSet<NetnsId> {
+        let own = ops.iter().filter(|op| self.part_of_op(op) == *part);
+        let inner = |op: &Op| self.ends.get(&(op.namespace(), op.link()?.to_owned())).map(|(place, _)| place.clone());
+        own.flat_map(|op| std::iter::once(op.namespace()).chain(inner(op))).collect()
     }
 
-    fn of_place(&self, place: Place, link: Option<String>) -> Part {
+    fn part_of_namespace(&self, place: NetnsId, link: Option<String>) -> Part {
         match (self.places.get(&place), place, link) {
             (Some(network), ..) => Part::Network(network.clone()),
-            (None, Place::Named(name), Some(link)) => Part::Leg(name, link),
-            (None, Place::Named(name), None) => Part::Other(name),
-            (None, Place::Host, _) => Part::Host,
+            (None, NetnsId::Named(name), Some(link)) => Part::Leg(name, link),
+            (None, NetnsId::Named(name), None) => Part::Other(name),
+            (None, NetnsId::Host, _) => Part::Host,
         }
     }
 }
@@ -86,7 +86,7 @@ impl Parts {
 /// Returns the desired intent without the networks that are invalid or conflict with earlier ones. Such a network keeps
 /// its previous definition if that is still valid. Existing networks take precedence. Endpoints and services are taken
 /// from the desired intent.
-pub(crate) fn without_contradictions(
+pub(crate) fn without_conflicting_networks(
     wanted: &NodeIntent,
     before: Option<&NodeIntent>,
 ) -> (NodeIntent, Vec<NodeFailure>) {
@@ -94,7 +94,7 @@ pub(crate) fn without_contradictions(
     let is_new = |id: &NetworkId| !before.is_some_and(|before| before.networks.iter().any(|known| known.id == *id));
     ids.sort_by_key(|id| (is_new(id), id.clone()));
     ids.dedup();
-    let mut sound = NodeIntent { networks: Vec::new(), ..wanted.frame() };
+    let mut sound = NodeIntent { networks: Vec::new(), ..wanted.without_members() };
     let mut failures = Vec::new();
     for id in ids {
         let mut candidates = std::iter::once(wanted).chain(before).map(|source| {
@@ -113,12 +113,12 @@ pub(crate) fn without_contradictions(
             }
         }
     }
-    (NodeIntent { networks: sound.networks, ..wanted.clone() }.without_strays(None), failures)
+    (NodeIntent { networks: sound.networks, ..wanted.clone() }.without_orphans(None), failures)
 }
 
 /// Removes the endpoints and services that are invalid on their networks and returns the reasons. Such a service keeps
 /// its previous definition if possible. If two services request the same port, its current holder keeps it.
-pub(crate) fn leave_out_misfits(intent: &mut NodeIntent, before: Option<&NodeIntent>) -> Vec<(NetworkId, Error)> {
+pub(crate) fn remove_invalid_members(intent: &mut NodeIntent, before: Option<&NodeIntent>) -> Vec<(NetworkId, Error)> {
     let networks: BTreeMap<_, _> = intent.networks.iter().map(|network| (&network.id, network)).collect();
     let mut misfits = Vec::new();
     intent.endpoints.retain(|endpoint| {
@@ -151,12 +151,12 @@ pub(crate) fn leave_out_misfits(intent: &mut NodeIntent, before: Option<&NodeInt
 }
 
 /// Whether a namespace is a container's.
-pub(crate) fn is_sandbox(place: &Place) -> bool {
-    matches!(place, Place::Named(name) if !is_of_node(name))
+pub(crate) fn is_sandbox(place: &NetnsId) -> bool {
+    matches!(place, NetnsId::Named(name) if !is_node_namespace(name))
 }
 
 /// Whether a namespace is one that only a node's data plane has.
-pub(crate) fn is_of_node(name: &str) -> bool {
+pub(crate) fn is_node_namespace(name: &str) -> bool {
     name == INGRESS_SANDBOX || name.starts_with(BALANCER_PREFIX) || name.starts_with(OVERLAY_PREFIX)
 }
 
@@ -168,7 +168,7 @@ mod tests {
     use crate::model::Link;
     use crate::model::ids::ServiceId;
     use crate::model::intent::{Balance, OverlayIntent};
-    use crate::reconcile::apply::{Kernel, up_in_parts};
+    use crate::reconcile::apply::{Kernel, execute_by_failure_domain};
     use crate::reconcile::diff::diff;
 
     fn overlay(id: &str, vni: u32) -> OverlayIntent {
@@ -203,18 +203,19 @@ mod tests {
 
     #[test]
     fn networks_without_a_contradiction_stay() {
-        let (sound, failures) = without_contradictions(&node(vec![overlay("bad", 0), overlay("good", 6)]), None);
+        let (sound, failures) = without_conflicting_networks(&node(vec![overlay("bad", 0), overlay("good", 6)]), None);
         assert_eq!(names(&sound), [("good", 6)]);
         assert_eq!(failed(&failures), ["bad"]);
         let wanted = node(vec![overlay("good", 6)]);
-        let (sound, failures) = without_contradictions(&wanted, None);
+        let (sound, failures) = without_conflicting_networks(&wanted, None);
         assert!(sound == wanted && failures.is_empty());
     }
 
     #[test]
     fn a_network_that_turns_bad_stays_as_it_was() {
         let before = node(vec![overlay("a", 5)]);
-        let (sound, failures) = without_contradictions(&node(vec![overlay("a", 0), overlay("b", 6)]), Some(&before));
+        let (sound, failures) =
+            without_conflicting_networks(&node(vec![overlay("a", 0), overlay("b", 6)]), Some(&before));
         assert_eq!(names(&sound), [("a", 5), ("b", 6)]);
         assert_eq!(failed(&failures), ["a"]);
     }
@@ -223,7 +224,7 @@ mod tests {
     fn of_two_that_clash_the_one_that_was_there_stays() {
         let before = node(vec![overlay("old", 5)]);
         let wanted = node(vec![overlay("new", 5), overlay("old", 5)]);
-        let (sound, failures) = without_contradictions(&wanted, Some(&before));
+        let (sound, failures) = without_conflicting_networks(&wanted, Some(&before));
         assert_eq!(names(&sound), [("old", 5)]);
         assert_eq!(failed(&failures), ["new"]);
     }
@@ -249,7 +250,7 @@ mod tests {
     #[test]
     fn who_has_a_port_keeps_it_and_who_wants_it_stays_as_he_was() {
         let mut wanted = publishing(&[&[2], &[2, 4], &[5], &[3], &[6, 6]]);
-        let misfits = leave_out_misfits(&mut wanted, Some(&publishing(&[&[1], &[2], &[3]])));
+        let misfits = remove_invalid_members(&mut wanted, Some(&publishing(&[&[1], &[2], &[3]])));
         assert_eq!((wanted, misfits.len()), (publishing(&[&[1], &[2, 4], &[5], &[3]]), 2));
     }
 
@@ -268,20 +269,20 @@ mod tests {
 
     #[test]
     fn a_leg_that_cannot_be_made_does_not_stop_the_containers_others() {
-        let (outside, container) = (Place::Named("outside".into()), Place::Named("container".into()));
+        let (outside, container) = (NetnsId::Named("outside".into()), NetnsId::Named("container".into()));
         let mut plan = Plan::default();
         for (outer, inner, address) in [("veth0", "eth0", "10.0.1.2/24"), ("veth1", "eth1", "10.0.2.2/24")] {
-            let end = |place: &Place, name: &str, outer| {
+            let end = |place: &NetnsId, name: &str, outer| {
                 Link::new(LinkKind::Veth { peer: Some((place.clone(), name.to_owned())), outer })
             };
-            plan.space(&outside).links.insert(outer.to_owned(), end(&container, inner, true));
-            let within = plan.space(&container);
+            plan.namespace_mut(&outside).links.insert(outer.to_owned(), end(&container, inner, true));
+            let within = plan.namespace_mut(&container);
             within.links.insert(inner.to_owned(), end(&outside, outer, false));
             within.addresses.insert((inner.to_owned(), address.parse().unwrap()));
         }
         let parts = Parts::new(None, &plan);
         let mut kernel = Without("veth0", Vec::new());
-        let failed = up_in_parts(&mut kernel, &diff(&Plan::default(), &plan), |op| parts.of(op));
+        let failed = execute_by_failure_domain(&mut kernel, &diff(&Plan::default(), &plan), |op| parts.part_of_op(op));
         assert_eq!(failed.into_keys().collect::<Vec<_>>(), [Part::Leg("container".into(), "eth0".into())]);
         let addressed =
             |wanted: &str| kernel.1.iter().any(|op| matches!(op, Op::AddAddress { link, .. } if link == wanted));

@@ -15,14 +15,14 @@ use crate::kernel::netlink::Protocol;
 use crate::kernel::nft::table;
 use crate::kernel::sys;
 use crate::model::names;
-use crate::model::{Family, Place};
+use crate::model::{Family, NetnsId};
 use crate::plan;
 use crate::reconcile::linux::Linux;
 use crate::state::State;
 
 /// The state of the host while the networks are intact.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Landmarks {
+pub(crate) struct HostFingerprint {
     /// The nftables generation of the host when skep's rules last matched the plan.
     pub(crate) generation: Option<u32>,
     /// Bridges and their ports, which are up.
@@ -31,33 +31,33 @@ pub(crate) struct Landmarks {
     addresses: Vec<Ipv4Addr>,
 }
 
-impl Landmarks {
+impl HostFingerprint {
     /// The fingerprint of a state, with the current ruleset generation.
-    pub(crate) fn of(state: &State, linux: &mut Linux) -> Self {
-        let socket = linux.socket(&Place::Host, Protocol::Netfilter).ok();
-        let routed = state.bridged().filter(|network| network.is_hosts_gateway(Family::Ipv4));
+    pub(crate) fn capture(state: &State, linux: &mut Linux) -> Self {
+        let socket = linux.socket(&NetnsId::Host, Protocol::Netfilter).ok();
+        let routed = state.bridged().filter(|network| network.host_has_gateway_address(Family::Ipv4));
         Self {
             generation: socket.and_then(table::generation),
-            links: [plan::bridges_in_use(state), ports(state)].concat(),
+            links: [plan::bridges_in_use(state), bridge_port_names(state)].concat(),
             addresses: routed.filter_map(|network| network.gateway).collect(),
         }
     }
 
     /// Whether links and addresses are there.
-    pub(crate) fn stand(&self) -> bool {
-        are_up(&self.links) && self.addresses.iter().all(is_own)
+    pub(crate) fn is_intact(&self) -> bool {
+        are_up(&self.links) && self.addresses.iter().all(is_local_address)
     }
 
     /// Drops the links and addresses that are missing, so that unrepairable damage does not slow down every command.
-    pub(crate) fn standing(mut self) -> Self {
+    pub(crate) fn without_missing(mut self) -> Self {
         self.links.retain(|link| are_up(std::slice::from_ref(link)));
-        self.addresses.retain(is_own);
+        self.addresses.retain(is_local_address);
         self
     }
 
     /// Saves the fingerprint for the next command. The caller holds the lock.
-    pub(crate) fn note(&self, paths: &NetPaths) {
-        let path = paths.landmarks();
+    pub(crate) fn save(&self, paths: &NetPaths) {
+        let path = paths.fingerprint();
         if self.links.is_empty() || files::store_volatile(&path, self).is_err() {
             remove_replaced(&path).ok();
         }
@@ -65,7 +65,7 @@ impl Landmarks {
 }
 
 /// The host ends of containers' veth pairs on the host's bridges.
-pub(crate) fn ports(state: &State) -> Vec<String> {
+pub(crate) fn bridge_port_names(state: &State) -> Vec<String> {
     let mut ports = Vec::new();
     for record in state.records() {
         let legs = record.sandbox.endpoints.iter().filter(|leg| leg.is_bridged());
@@ -81,6 +81,6 @@ pub(crate) fn are_up(links: &[String]) -> bool {
     links.iter().all(|link| sys::is_up(&socket, link))
 }
 
-fn is_own(address: &Ipv4Addr) -> bool {
+fn is_local_address(address: &Ipv4Addr) -> bool {
     !UdpSocket::bind((*address, 0)).is_err_and(|failure| failure.kind() == ErrorKind::AddrNotAvailable)
 }

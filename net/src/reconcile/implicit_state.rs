@@ -9,15 +9,15 @@ use crate::error::{Error, Result};
 use crate::kernel::netlink::route;
 use crate::model::ids::MacAddress;
 use crate::model::op::Op;
-use crate::model::{LinkKind, Place, Plan, Space};
+use crate::model::{LinkKind, NetnsId, NetnsState, Plan};
 use crate::reconcile::linux::Linux;
 use crate::reconcile::observe;
 
 /// The operations that restore this state in one namespace, given the observed `seen` and the `desired` plan.
-pub(crate) fn restore(linux: &mut Linux, place: &Place, seen: &Space, desired: &Plan) -> Result<Vec<Op>> {
+pub(crate) fn restore(linux: &mut Linux, place: &NetnsId, seen: &NetnsState, desired: &Plan) -> Result<Vec<Op>> {
     let Some(wanted) = desired.places.get(place) else { return Ok(Vec::new()) };
     let mut ops = Vec::new();
-    for (link, address) in observe::unrouted(linux, place, seen)? {
+    for (link, address) in observe::addresses_without_route(linux, place, seen)? {
         if wanted.addresses.contains(&(link.clone(), address.into())) {
             ops.push(Op::RestoreSubnet { place: place.clone(), link, address });
         }
@@ -29,13 +29,18 @@ pub(crate) fn restore(linux: &mut Linux, place: &Place, seen: &Space, desired: &
             ops.push(Op::OpenPort { place: place.clone(), link: name.clone() });
         }
     }
-    ops.extend(pinned(linux, place, wanted, desired)?);
+    ops.extend(remove_static_fdb_entries(linux, place, wanted, desired)?);
     Ok(ops)
 }
 
 /// Removes static FDB entries that stop skep's bridges from learning the port of one of its MAC addresses. Entries for
 /// other addresses are left alone.
-fn pinned(linux: &mut Linux, place: &Place, wanted: &Space, desired: &Plan) -> Result<Vec<Op>> {
+fn remove_static_fdb_entries(
+    linux: &mut Linux,
+    place: &NetnsId,
+    wanted: &NetnsState,
+    desired: &Plan,
+) -> Result<Vec<Op>> {
     let behind_ports = wanted.links.values().filter(|link| link.master.is_some()).filter_map(|link| match &link.kind {
         LinkKind::Veth { peer: Some((other, peer)), .. } => desired.places.get(other)?.links.get(peer)?.mac,
         _ => None,
@@ -45,12 +50,12 @@ fn pinned(linux: &mut Linux, place: &Place, wanted: &Space, desired: &Plan) -> R
         return Ok(Vec::new());
     }
     let failed = |source| Error::Observe { what: "bridge FDB entries", place: place.to_string(), source };
-    let (socket, mut ops) = (linux.route(place)?, Vec::new());
-    for entry in route::fixed_entries(socket).map_err(failed)? {
+    let (socket, mut ops) = (linux.route_socket(place)?, Vec::new());
+    for entry in route::static_fdb_entries(socket).map_err(failed)? {
         let mac = MacAddress(entry.mac);
         if ours.contains(&mac)
-            && let Some(bridge) = route::link_at(socket, entry.bridge).map_err(failed)?
-            && let Some(link) = route::link_at(socket, entry.link).map_err(failed)?
+            && let Some(bridge) = route::link_by_index(socket, entry.bridge).map_err(failed)?
+            && let Some(link) = route::link_by_index(socket, entry.link).map_err(failed)?
             && wanted.links.contains_key(&bridge.name)
             && link.mac != Some(entry.mac)
         {

@@ -31,7 +31,7 @@ use crate::model::ids::MacAddress;
 use crate::model::names;
 use crate::model::op::Op;
 use crate::model::ruleset::Ruleset;
-use crate::model::{Family, Layer, Link, LinkKind, Place};
+use crate::model::{Family, Layer, Link, LinkKind, NetnsId};
 use crate::reconcile::apply::Kernel;
 
 /// The stack size of the thread that closes sockets.
@@ -41,11 +41,11 @@ const CLOSING_STACK: usize = 64 << 10;
 #[derive(Debug)]
 pub(crate) struct Linux {
     paths: NetPaths,
-    sockets: BTreeMap<(Place, Protocol), NetlinkSocket>,
-    routing: BTreeMap<Place, RouteSocket>,
+    sockets: BTreeMap<(NetnsId, Protocol), NetlinkSocket>,
+    routing: BTreeMap<NetnsId, RouteSocket>,
     ipvs_family: Option<Option<u16>>,
     /// Cached link indices; cleared whenever a link is added or removed.
-    indices: BTreeMap<(Place, String), u32>,
+    indices: BTreeMap<(NetnsId, String), u32>,
 }
 
 impl Drop for Linux {
@@ -72,18 +72,18 @@ impl Linux {
         }
     }
 
-    pub(crate) fn exists(&self, place: &Place) -> bool {
+    pub(crate) fn exists(&self, place: &NetnsId) -> bool {
         match place {
-            Place::Host => true,
-            Place::Named(name) => netns::exists(&self.paths.namespace(name)),
+            NetnsId::Host => true,
+            NetnsId::Named(name) => netns::exists(&self.paths.namespace(name)),
         }
     }
 
     /// The socket in a namespace, opened when first asked for.
-    pub(crate) fn socket(&mut self, place: &Place, protocol: Protocol) -> Result<&NetlinkSocket> {
+    pub(crate) fn socket(&mut self, place: &NetnsId, protocol: Protocol) -> Result<&NetlinkSocket> {
         let key = (place.clone(), protocol);
         if !self.sockets.contains_key(&key) {
-            let opened = self.inside(place, || NetlinkSocket::open(protocol))?;
+            let opened = self.run_in_namespace(place, || NetlinkSocket::open(protocol))?;
             let socket = opened.map_err(|source| Error::Socket { place: place.to_string(), source })?;
             self.sockets.insert(key.clone(), socket);
         }
@@ -94,9 +94,9 @@ impl Linux {
     }
 
     /// The routing socket in a namespace, opened when first asked for.
-    pub(crate) fn route(&mut self, place: &Place) -> Result<&RouteSocket> {
+    pub(crate) fn route_socket(&mut self, place: &NetnsId) -> Result<&RouteSocket> {
         if !self.routing.contains_key(place) {
-            let opened = self.inside(place, RouteSocket::open)?;
+            let opened = self.run_in_namespace(place, RouteSocket::open)?;
             let socket = opened.map_err(|source| Error::Socket { place: place.to_string(), source })?;
             self.routing.insert(place.clone(), socket);
         }
@@ -107,16 +107,16 @@ impl Linux {
     }
 
     /// How many netlink messages were sent.
-    pub(crate) fn sent(&self) -> usize {
-        let routing = self.routing.values().map(RouteSocket::sent);
-        self.sockets.values().map(NetlinkSocket::sent).chain(routing).sum()
+    pub(crate) fn messages_sent(&self) -> usize {
+        let routing = self.routing.values().map(RouteSocket::messages_sent);
+        self.sockets.values().map(NetlinkSocket::messages_sent).chain(routing).sum()
     }
 
     /// Runs something inside a namespace.
-    pub(crate) fn inside<T: Send>(&self, place: &Place, work: impl FnOnce() -> T + Send) -> Result<T> {
+    pub(crate) fn run_in_namespace<T: Send>(&self, place: &NetnsId, work: impl FnOnce() -> T + Send) -> Result<T> {
         match place {
-            Place::Host => Ok(work()),
-            Place::Named(name) => netns::in_namespace(&self.paths.namespace(name), work),
+            NetnsId::Host => Ok(work()),
+            NetnsId::Named(name) => netns::in_namespace(&self.paths.namespace(name), work),
         }
     }
 
@@ -125,10 +125,10 @@ impl Linux {
         if let Some(known) = self.ipvs_family {
             return Ok(known);
         }
-        let socket = self.socket(&Place::Host, Protocol::Generic)?;
-        let family = ipvs::family(socket).map_err(|source| Error::Observe {
+        let socket = self.socket(&NetnsId::Host, Protocol::Generic)?;
+        let family = ipvs::resolve_family_id(socket).map_err(|source| Error::Observe {
             what: "generic netlink families",
-            place: Place::Host.to_string(),
+            place: NetnsId::Host.to_string(),
             source,
         })?;
         self.ipvs_family = Some(family);
@@ -139,98 +139,98 @@ impl Linux {
     ///
     /// # Errors
     /// Why they cannot.
-    pub(crate) fn try_sealing(&mut self) -> io::Result<()> {
-        match self.socket(&Place::Host, Protocol::Xfrm) {
-            Ok(socket) => xfrm::try_out(socket),
+    pub(crate) fn probe_ipsec(&mut self) -> io::Result<()> {
+        match self.socket(&NetnsId::Host, Protocol::Xfrm) {
+            Ok(socket) => xfrm::probe_support(socket),
             Err(Error::Socket { source, .. }) => Err(source),
             Err(other) => Err(io::Error::other(other)),
         }
     }
 
     /// Deletes stale conntrack entries. On failure they just remain until they time out.
-    pub(crate) fn forget(&mut self, place: &Place, is_stale: impl Fn(&Connection) -> bool) {
-        self.forget_of(place, None, is_stale);
+    pub(crate) fn flush_conntrack(&mut self, place: &NetnsId, is_stale: impl Fn(&Connection) -> bool) {
+        self.flush_conntrack_by_reply_source(place, None, is_stale);
     }
 
     /// The same, but faster if all stale entries are known to have the reply source `answered_by`.
-    pub(crate) fn forget_of(
+    pub(crate) fn flush_conntrack_by_reply_source(
         &mut self,
-        place: &Place,
+        place: &NetnsId,
         answered_by: Option<Ipv4Addr>,
         is_stale: impl Fn(&Connection) -> bool,
     ) {
         let Ok(socket) = self.socket(place, Protocol::Netfilter) else { return };
-        match conntrack::forget(socket, answered_by, is_stale) {
+        match conntrack::delete_stale(socket, answered_by, is_stale) {
             Ok(count) => tracing::debug!(%place, count, "forgot connections"),
             Err(failure) => tracing::debug!(%place, %failure, "cannot delete conntrack entries"),
         }
     }
 
-    fn namespace_file(&self, place: &Place) -> PathBuf {
+    fn namespace_file(&self, place: &NetnsId) -> PathBuf {
         match place {
-            Place::Host => PathBuf::from("/proc/thread-self/ns/net"),
-            Place::Named(name) => self.paths.namespace(name),
+            NetnsId::Host => PathBuf::from("/proc/thread-self/ns/net"),
+            NetnsId::Named(name) => self.paths.namespace(name),
         }
     }
 
-    fn index(&mut self, place: &Place, name: &str) -> Result<Option<u32>> {
+    fn link_index(&mut self, place: &NetnsId, name: &str) -> Result<Option<u32>> {
         let key = (place.clone(), name.to_owned());
         if let Some(index) = self.indices.get(&key) {
             return Ok(Some(*index));
         }
-        let link = route::link(self.route(place)?, name);
+        let link = route::link(self.route_socket(place)?, name);
         let link = link.map_err(|source| Error::Observe { what: "links", place: place.to_string(), source })?;
         Ok(link.map(|link| link.index).inspect(|index| _ = self.indices.insert(key, *index)))
     }
 
     /// Replaces the link index cache; other links are looked up on demand.
-    pub(crate) fn note_indices(&mut self, seen: impl Iterator<Item = ((Place, String), u32)>) {
+    pub(crate) fn cache_link_indices(&mut self, seen: impl Iterator<Item = ((NetnsId, String), u32)>) {
         self.indices = seen.collect();
     }
 
     /// Does something to a link that has to be there.
     pub(crate) fn on_link(
         &mut self,
-        place: &Place,
+        place: &NetnsId,
         name: &str,
         operation: impl FnOnce() -> String,
         work: impl FnOnce(&RouteSocket, u32) -> io::Result<()>,
     ) -> Result<()> {
-        let index = self.index(place, name)?;
-        let socket = self.route(place)?;
+        let index = self.link_index(place, name)?;
+        let socket = self.route_socket(place)?;
         let missing = || io::Error::from_raw_os_error(nix::libc::ENODEV);
         let result = index.ok_or_else(missing).and_then(|index| work(socket, index));
         result.map_err(|source| Error::Kernel { operation: operation(), place: place.to_string(), source })
     }
 
     /// The index of a host link that is the parent of other links.
-    fn parent(&mut self, link: &str) -> io::Result<u32> {
-        let index = self.index(&Place::Host, link).map_err(io::Error::other)?;
+    fn parent_link_index(&mut self, link: &str) -> io::Result<u32> {
+        let index = self.link_index(&NetnsId::Host, link).map_err(io::Error::other)?;
         index.ok_or_else(|| io::Error::other(format!("link {link} of this machine is gone")))
     }
 
-    fn add_link(&mut self, place: &Place, name: &str, link: &Link, inner_mac: Option<MacAddress>) -> Result<()> {
+    fn add_link(&mut self, place: &NetnsId, name: &str, link: &Link, inner_mac: Option<MacAddress>) -> Result<()> {
         let failed = |source| Error::Kernel { operation: format!("add link {name}"), place: place.to_string(), source };
         let mac = link.mac.map(|mac| mac.0);
         match &link.kind {
             LinkKind::Bridge => {
-                route::add_link(self.route(place)?, name, mac, link.mtu, &NewLink::Bridge).map_err(failed)
+                route::add_link(self.route_socket(place)?, name, mac, link.mtu, &NewLink::Bridge).map_err(failed)
             }
             LinkKind::Veth { peer: Some((other, peer)), .. } => {
                 let namespace = File::open(self.namespace_file(other)).map_err(failed)?;
                 let peer_mac = inner_mac.map(|mac| mac.0);
                 let new = NewLink::Veth { peer, peer_mac, peer_namespace: namespace.as_fd() };
-                route::add_link(self.route(place)?, name, mac, link.mtu, &new).map_err(failed)
+                route::add_link(self.route_socket(place)?, name, mac, link.mtu, &new).map_err(failed)
             }
             LinkKind::Vlan(vlan) => {
-                let new = NewLink::Vlan { parent: self.parent(&vlan.link).map_err(failed)?, id: vlan.id };
-                match route::add_link(self.route(place)?, name, mac, link.mtu, &new) {
+                let new = NewLink::Vlan { parent: self.parent_link_index(&vlan.link).map_err(failed)?, id: vlan.id };
+                match route::add_link(self.route_socket(place)?, name, mac, link.mtu, &new) {
                     Err(source) if is_unsupported(&source) => Err(Error::NoSuchLinks { kind: "8021q", source }),
                     result => result.map_err(failed),
                 }
             }
             LinkKind::Shared(parent) => {
-                let index = self.parent(&parent.link).map_err(failed)?;
+                let index = self.parent_link_index(&parent.link).map_err(failed)?;
                 let namespace = File::open(self.namespace_file(place)).map_err(failed)?;
                 let new = NewLink::Shared { parent: index, sharing: parent.sharing, namespace: namespace.as_fd() };
                 self.add_from_host(place, name, link, parent.sharing.driver().name(), &new)
@@ -247,11 +247,11 @@ impl Linux {
                 // Its packets leave through the host's namespace.
                 match self.add_from_host(place, name, link, "vxlan", &new) {
                     Err(Error::Kernel { source, .. }) if errno(&source) == Some(nix::libc::EEXIST) => {
-                        let owner = self.tunnel(|link| link.vni == Some(*vni));
+                        let owner = self.describe_host_link(|link| link.vni == Some(*vni));
                         let owner = owner.unwrap_or_else(|| "a tunnel in another namespace".to_owned());
                         Err(Error::VxlanIdentifierTaken { vni: *vni, owner, source })
                     }
-                    Ok(()) if self.paths.checksums().exists() => self.make_checksums(place, name),
+                    Ok(()) if self.paths.bad_checksums_marker().exists() => self.disable_checksum_offload(place, name),
                     result => result,
                 }
             }
@@ -263,7 +263,7 @@ impl Linux {
     /// name that exists on the host.
     fn add_from_host(
         &mut self,
-        place: &Place,
+        place: &NetnsId,
         name: &str,
         link: &Link,
         kind: &'static str,
@@ -271,7 +271,7 @@ impl Linux {
     ) -> Result<()> {
         let own = names::veth(&place.to_string(), name);
         let mac = link.mac.map(|mac| mac.0);
-        if let Err(source) = route::add_link(self.route(&Place::Host)?, &own, mac, link.mtu, new) {
+        if let Err(source) = route::add_link(self.route_socket(&NetnsId::Host)?, &own, mac, link.mtu, new) {
             return Err(match is_unsupported(&source) {
                 true => Error::NoSuchLinks { kind, source },
                 false => Error::Kernel { operation: format!("add link {name}"), place: place.to_string(), source },
@@ -282,8 +282,8 @@ impl Linux {
     }
 
     /// Disables checksum offload on a tunnel.
-    pub(crate) fn make_checksums(&self, place: &Place, link: &str) -> Result<()> {
-        let made = self.inside(place, || sys::make_checksums(link))?;
+    pub(crate) fn disable_checksum_offload(&self, place: &NetnsId, link: &str) -> Result<()> {
+        let made = self.run_in_namespace(place, || sys::disable_checksum_offload(link))?;
         made.map_err(|source| Error::Kernel {
             operation: format!("disable checksum offload on link {link}"),
             place: place.to_string(),
@@ -292,14 +292,14 @@ impl Linux {
     }
 
     /// Describes the host's first matching link, for error messages.
-    fn tunnel(&mut self, is_it: impl Fn(&KernelLink) -> bool) -> Option<String> {
-        let links = self.route(&Place::Host).ok().and_then(|socket| route::links(socket).ok())?;
+    fn describe_host_link(&mut self, is_it: impl Fn(&KernelLink) -> bool) -> Option<String> {
+        let links = self.route_socket(&NetnsId::Host).ok().and_then(|socket| route::links(socket).ok())?;
         links.into_iter().find(is_it).map(|link| format!("link {}", link.name))
     }
 
-    fn change_link(&mut self, place: &Place, name: &str, link: &Link) -> Result<()> {
+    fn change_link(&mut self, place: &NetnsId, name: &str, link: &Link) -> Result<()> {
         let master = match &link.master {
-            Some(master) => self.index(place, master)?,
+            Some(master) => self.link_index(place, master)?,
             None => None,
         };
         let change = LinkChange { up: None, mac: link.mac.map(|mac| mac.0), mtu: link.mtu, master };
@@ -315,19 +315,19 @@ impl Linux {
         )
     }
 
-    fn raise_link(&mut self, place: &Place, name: &str, up: bool) -> Result<()> {
+    fn set_link_state(&mut self, place: &NetnsId, name: &str, up: bool) -> Result<()> {
         let change = LinkChange { up: Some(up), ..LinkChange::default() };
         let operation = || format!("set link {name} {}", if up { "up" } else { "down" });
         let outcome = self.on_link(place, name, operation, |socket, index| route::set_link(socket, index, change));
         if !up {
-            return unless_gone(outcome);
+            return ignore_missing(outcome);
         }
         match outcome {
             Err(Error::Kernel { operation, place: at, source }) if errno(&source) == Some(nix::libc::EADDRINUSE) => {
-                let link = route::link(self.route(place)?, name).ok().flatten();
+                let link = route::link(self.route_socket(place)?, name).ok().flatten();
                 Err(match link.and_then(|link| link.port) {
                     Some(port) => {
-                        let owner = self.tunnel(|other| other.up && other.port == Some(port));
+                        let owner = self.describe_host_link(|other| other.up && other.port == Some(port));
                         let owner = owner.unwrap_or_else(|| format!("a program (see `ss -ulnp 'sport = :{port}'`)"));
                         Error::VxlanPortTaken { port, owner, source }
                     }
@@ -339,7 +339,7 @@ impl Linux {
         }
     }
 
-    fn change_route(&mut self, place: &Place, wanted: &crate::model::Route, add: bool) -> Result<()> {
+    fn change_route(&mut self, place: &NetnsId, wanted: &crate::model::Route, add: bool) -> Result<()> {
         let verb = if add { "add" } else { "remove" };
         let operation = || format!("{verb} route to {} over {}", wanted.destination, wanted.link);
         let work =
@@ -347,39 +347,39 @@ impl Linux {
         if add {
             self.on_link(place, &wanted.link, operation, work)
         } else {
-            unless_gone(self.on_link(place, &wanted.link, operation, work))
+            ignore_missing(self.on_link(place, &wanted.link, operation, work))
         }
     }
 
-    fn set_sysctls(&mut self, place: &Place, values: &BTreeMap<String, String>) -> Result<()> {
+    fn set_sysctls(&mut self, place: &NetnsId, values: &BTreeMap<String, String>) -> Result<()> {
         for family in [Family::Ipv4, Family::Ipv6] {
-            if *place == Place::Host && values.contains_key(ip_forward::setting(family)) {
-                ip_forward::prepare(&self.paths, family)?;
+            if *place == NetnsId::Host && values.contains_key(ip_forward::forwarding_sysctl(family)) {
+                ip_forward::save_settings(&self.paths, family)?;
             }
         }
         let write = |settings: &Settings, (name, value): (&String, &String)| match settings.write(name, value) {
-            Err(failure) if failure.kind() == io::ErrorKind::NotFound && is_optional(name) => Ok(()),
+            Err(failure) if failure.kind() == io::ErrorKind::NotFound && is_optional_sysctl(name) => Ok(()),
             Err(source) => {
                 Err(Error::Sysctl { name: name.clone(), value: value.clone(), place: place.to_string(), source })
             }
             Ok(()) => Ok(()),
         };
-        self.inside(place, || {
+        self.run_in_namespace(place, || {
             let settings = Settings::default();
             values.iter().try_for_each(|setting| write(&settings, setting))
         })?
     }
 
     /// Disables the IP forwarding that skep enabled, so that it does not outlast the rules that filter it.
-    fn end_forwarding(&self, place: &Place, layer: Layer) {
-        if let (Place::Host, Layer::Packets(family)) = (place, layer) {
-            ip_forward::end(&self.paths, family);
+    fn end_forwarding(&self, place: &NetnsId, layer: Layer) {
+        if let (NetnsId::Host, Layer::Packets(family)) = (place, layer) {
+            ip_forward::restore_settings(&self.paths, family);
         }
     }
 
-    fn ipvs(
+    fn with_ipvs(
         &mut self,
-        place: &Place,
+        place: &NetnsId,
         operation: impl FnOnce() -> String,
         work: impl FnOnce(&NetlinkSocket, u16) -> io::Result<()>,
     ) -> Result<()> {
@@ -392,7 +392,7 @@ impl Linux {
 }
 
 /// Settings that some kernels have no use for: without IPv6, IPVS or rules for bridged frames, before 4.11.
-pub(crate) fn is_optional(name: &str) -> bool {
+pub(crate) fn is_optional_sysctl(name: &str) -> bool {
     ["net/ipv6/", "net/ipv4/vs/", "net/bridge/"].iter().any(|part| name.starts_with(part))
         || matches!(name, "net/ipv4/ip_unprivileged_port_start" | "net/ipv4/ping_group_range")
 }
@@ -408,7 +408,7 @@ fn has_no_such_rules(failure: &io::Error) -> bool {
 }
 
 /// Treats the removal of a missing object as success.
-fn unless_gone(removal: Result<()>) -> Result<()> {
+fn ignore_missing(removal: Result<()>) -> Result<()> {
     match removal {
         Err(Error::Kernel { source, .. }) if is_gone(&source) => Ok(()),
         outcome => outcome,
@@ -419,13 +419,13 @@ fn is_gone(failure: &io::Error) -> bool {
     matches!(errno(failure), Some(nix::libc::ENODEV | nix::libc::ENOENT | nix::libc::ESRCH | nix::libc::EADDRNOTAVAIL))
 }
 
-fn table_error(place: &Place, failure: table::TableError) -> Error {
+fn table_error(place: &NetnsId, failure: table::TableError) -> Error {
     Error::Firewall { place: place.to_string(), detail: failure.detail, source: failure.source }
 }
 
 impl Kernel for Linux {
     fn execute(&mut self, op: &Op) -> Result<()> {
-        let outcome = self.carry_out(op);
+        let outcome = self.execute_op(op);
         if matches!(op, Op::AddLink { .. } | Op::RemoveLink { .. } | Op::RemoveNamespace { .. }) {
             // Other links may be added or removed with it.
             self.indices.clear();
@@ -435,20 +435,20 @@ impl Kernel for Linux {
 }
 
 impl Linux {
-    fn carry_out(&mut self, op: &Op) -> Result<()> {
+    fn execute_op(&mut self, op: &Op) -> Result<()> {
         match op {
             Op::AddNamespace { name } => netns::create(&self.paths.namespace(name)).map(drop),
             Op::RemoveNamespace { name } => {
-                let gone = Place::Named(name.clone());
+                let gone = NetnsId::Named(name.clone());
                 self.sockets.retain(|(place, _), _| *place != gone);
                 self.routing.remove(&gone);
                 netns::remove(&self.paths.namespace(name))
             }
             Op::AddLink { place, name, link, inner_mac } => self.add_link(place, name, link, *inner_mac),
             Op::ChangeLink { place, name, link } => self.change_link(place, name, link),
-            Op::RaiseLink { place, link, up } => self.raise_link(place, link, *up),
+            Op::RaiseLink { place, link, up } => self.set_link_state(place, link, *up),
             Op::RemoveLink { place, link } => {
-                unless_gone(self.on_link(place, link, || format!("remove link {link}"), route::remove_link))
+                ignore_missing(self.on_link(place, link, || format!("remove link {link}"), route::remove_link))
             }
             Op::AddAddress { place, link, address } => {
                 let operation = || format!("add address {address} to {link}");
@@ -459,7 +459,7 @@ impl Linux {
                     result => result,
                 }
             }
-            Op::RemoveAddress { place, link, address } => unless_gone(self.on_link(
+            Op::RemoveAddress { place, link, address } => ignore_missing(self.on_link(
                 place,
                 link,
                 || format!("remove address {address} from {link}"),
@@ -473,12 +473,12 @@ impl Linux {
                 |socket, index| route::add_subnet_route(socket, index, *address),
             ),
             Op::OpenPort { place, link } => {
-                self.on_link(place, link, || format!("unblock bridge port {link}"), route::open_port)
+                self.on_link(place, link, || format!("unblock bridge port {link}"), route::unblock_bridge_port)
             }
             Op::Unpin { place, link, is_bridge, mac } => {
-                let forget = if *is_bridge { route::disown } else { route::unlearn };
+                let forget = if *is_bridge { route::delete_bridge_fdb_entry } else { route::delete_port_fdb_entry };
                 let operation = || format!("remove the forwarding entry for {mac}");
-                unless_gone(self.on_link(place, link, operation, |socket, index| forget(socket, index, mac.0)))
+                ignore_missing(self.on_link(place, link, operation, |socket, index| forget(socket, index, mac.0)))
             }
             Op::RemoveRoute { place, route } => self.change_route(place, route, false),
             Op::AddWayBack { place, way } => self.on_link(
@@ -487,20 +487,22 @@ impl Linux {
                 || format!("add the return route via {}", way.entry),
                 |socket, index| policy_routing::add(socket, index, way.entry),
             ),
-            Op::RemoveWayBack { place, way } => unless_gone(self.on_link(
+            Op::RemoveWayBack { place, way } => ignore_missing(self.on_link(
                 place,
                 &way.link,
                 || format!("remove the return route via {}", way.entry),
                 |socket, index| policy_routing::remove(socket, index, way.entry),
             )),
-            Op::SetNeighbour { place, link, address, mac } => self.neighbour(place, link, *address, *mac, true),
-            Op::RemoveNeighbour { place, link, address, mac } => self.neighbour(place, link, *address, *mac, false),
-            Op::SetForwarding { place, link, mac, node } => self.forwarding(place, link, *mac, *node, true),
-            Op::RemoveForwarding { place, link, mac, node } => self.forwarding(place, link, *mac, *node, false),
+            Op::SetNeighbour { place, link, address, mac } => self.change_neighbour(place, link, *address, *mac, true),
+            Op::RemoveNeighbour { place, link, address, mac } => {
+                self.change_neighbour(place, link, *address, *mac, false)
+            }
+            Op::SetForwarding { place, link, mac, node } => self.change_fdb_entry(place, link, *mac, *node, true),
+            Op::RemoveForwarding { place, link, mac, node } => self.change_fdb_entry(place, link, *mac, *node, false),
             Op::SetSysctls { place, values } => self.set_sysctls(place, values),
             Op::SetFirewall { place, ruleset, before } => self.set_firewall(place, ruleset, before.as_deref()),
             Op::AmendFirewall { place, before, ruleset, digest } => {
-                self.amend_firewall(place, before, ruleset, *digest)
+                self.patch_firewall(place, before, ruleset, *digest)
             }
             Op::RemoveFirewall { place, layer } => {
                 self.end_forwarding(place, *layer);
@@ -508,7 +510,7 @@ impl Linux {
                 table::remove(socket, *layer).map_err(|failure| table_error(place, failure))
             }
             Op::SetSealing { place, sealing, before } => {
-                xfrm::change(self.socket(place, Protocol::Xfrm)?, before, sealing).map_err(|source| Error::Kernel {
+                xfrm::reconcile(self.socket(place, Protocol::Xfrm)?, before, sealing).map_err(|source| Error::Kernel {
                     operation: "set the keys of encrypted networks".to_owned(),
                     place: place.to_string(),
                     source,
@@ -522,31 +524,33 @@ impl Linux {
         }
     }
 
-    fn set_firewall(&mut self, place: &Place, ruleset: &Ruleset, before: Option<&Ruleset>) -> Result<()> {
+    fn set_firewall(&mut self, place: &NetnsId, ruleset: &Ruleset, before: Option<&Ruleset>) -> Result<()> {
         if !ruleset.chains.iter().filter_map(|chain| chain.base).any(|base| base.hook == Hook::Forward) {
             self.end_forwarding(place, ruleset.layer);
         }
         let socket = self.socket(place, Protocol::Netfilter)?;
-        if before.is_some_and(|before| change::change(socket, before.digest(), before, ruleset)) {
+        if before.is_some_and(|before| change::apply_incremental(socket, before.digest(), before, ruleset)) {
             return Ok(());
         }
         let Err(refused) = table::replace(socket, ruleset) else { return Ok(()) };
         // The marker makes later plans omit the feature that this kernel lacks.
         let is_unknown = has_no_such_rules(&refused.source);
         let has_others =
-            || !ruleset.time_outs().is_empty() && table::replace(socket, &ruleset.without_time_outs()).is_ok();
+            || !ruleset.idle_timeouts().is_empty() && table::replace(socket, &ruleset.without_idle_timeouts()).is_ok();
         let (missing, marker) = match ruleset.layer {
-            Layer::Frames if is_unknown => ("rules for bridges", self.paths.unguarded()),
-            Layer::Packets(_) if is_unknown && has_others() => ("time-outs of services", self.paths.untimed()),
+            Layer::Frames if is_unknown => ("rules for bridges", self.paths.no_bridge_rules_marker()),
+            Layer::Packets(_) if is_unknown && has_others() => {
+                ("time-outs of services", self.paths.no_service_timeouts_marker())
+            }
             _ => return Err(table_error(place, refused)),
         };
         tracing::warn!(%refused.source, "this kernel has no {missing}");
         Ok(std::fs::write(&marker, []).map_err(FileError::context("write", marker))?)
     }
 
-    fn amend_firewall(
+    fn patch_firewall(
         &mut self,
-        place: &Place,
+        place: &NetnsId,
         before: &Ruleset,
         ruleset: &Ruleset,
         digest: Option<u64>,
@@ -557,63 +561,77 @@ impl Linux {
         let digest = digest.or_else(|| Some(before.digest()).filter(|digest| *digest == ruleset.digest()));
         let digest = digest.map_or_else(|| table::digest(socket, ruleset.layer), |known| Ok(Some(known)));
         match digest.map_err(failed)? {
-            Some(digest) if change::change(socket, digest, before, ruleset) => Ok(()),
+            Some(digest) if change::apply_incremental(socket, digest, before, ruleset) => Ok(()),
             _ => Err(failed(std::io::Error::other("the table was changed externally"))),
         }
     }
 
-    fn neighbour(&mut self, place: &Place, link: &str, address: IpAddr, mac: MacAddress, set: bool) -> Result<()> {
+    fn change_neighbour(
+        &mut self,
+        place: &NetnsId,
+        link: &str,
+        address: IpAddr,
+        mac: MacAddress,
+        set: bool,
+    ) -> Result<()> {
         let work = |socket: &RouteSocket, index| route::change_neighbour(socket, set, index, address, mac.0);
         if set {
             self.on_link(place, link, || format!("set neighbour {address}"), work)
         } else {
-            unless_gone(self.on_link(place, link, || format!("remove neighbour {address}"), work))
+            ignore_missing(self.on_link(place, link, || format!("remove neighbour {address}"), work))
         }
     }
 
-    fn forwarding(&mut self, place: &Place, link: &str, mac: MacAddress, node: Ipv4Addr, set: bool) -> Result<()> {
+    fn change_fdb_entry(
+        &mut self,
+        place: &NetnsId,
+        link: &str,
+        mac: MacAddress,
+        node: Ipv4Addr,
+        set: bool,
+    ) -> Result<()> {
         let work = |socket: &RouteSocket, index| route::change_forwarding(socket, set, index, mac.0, node);
         if set {
             self.on_link(place, link, || format!("forward {mac} to {node}"), work)
         } else {
-            unless_gone(self.on_link(place, link, || format!("stop forwarding {mac} to {node}"), work))?;
+            ignore_missing(self.on_link(place, link, || format!("stop forwarding {mac} to {node}"), work))?;
             // The bridge has learned it as well; should the address come back elsewhere, frames
             // would go on into the tunnel.
-            unless_gone(self.on_link(
+            ignore_missing(self.on_link(
                 place,
                 link,
                 || format!("unlearn {mac}"),
-                |socket, index| route::unlearn(socket, index, mac.0),
+                |socket, index| route::delete_port_fdb_entry(socket, index, mac.0),
             ))
         }
     }
 
     fn execute_ipvs(&mut self, op: &Op) -> Result<()> {
         match op {
-            Op::AddService { place, mark } => self.ipvs(
+            Op::AddService { place, mark } => self.with_ipvs(
                 place,
                 || format!("add virtual service {mark:#x}"),
                 |socket, family| {
                     ipvs::add_service(socket, family, *mark)?;
-                    ipvs::keep_idle_connections(socket, family)
+                    ipvs::extend_tcp_idle_timeout(socket, family)
                 },
             ),
-            Op::SetBalance { place, mark, balance } => self.ipvs(
+            Op::SetBalance { place, mark, balance } => self.with_ipvs(
                 place,
                 || format!("set the scheduler of virtual service {mark:#x}"),
                 |socket, family| ipvs::set_balance(socket, family, *mark, *balance),
             ),
-            Op::RemoveService { place, mark } => self.ipvs(
+            Op::RemoveService { place, mark } => self.with_ipvs(
                 place,
                 || format!("remove virtual service {mark:#x}"),
                 |socket, family| ipvs::remove_service(socket, family, *mark),
             ),
-            Op::SetBackend { place, mark, backend, weight } => self.ipvs(
+            Op::SetBackend { place, mark, backend, weight } => self.with_ipvs(
                 place,
                 || format!("set backend {backend} of {mark:#x}"),
                 |socket, family| ipvs::set_backend(socket, family, *mark, *backend, *weight),
             ),
-            Op::RemoveBackend { place, mark, backend } => self.ipvs(
+            Op::RemoveBackend { place, mark, backend } => self.with_ipvs(
                 place,
                 || format!("remove backend {backend} of {mark:#x}"),
                 |socket, family| ipvs::remove_backend(socket, family, *mark, *backend),

@@ -10,7 +10,7 @@ use crate::files::NetPaths;
 use crate::kernel::netlink::route;
 use crate::kernel::netlink::route::LinkChange;
 use crate::kernel::sysctl;
-use crate::model::Place;
+use crate::model::NetnsId;
 use crate::model::op::Op;
 use crate::model::results::Endpoint;
 use crate::model::{ipv6, names};
@@ -20,7 +20,7 @@ use crate::reconcile::linux::Linux;
 use crate::state::{NodeRecord, SandboxRecord, State};
 
 /// How long to wait for a new bridge port to run. A kernel thread does that almost immediately.
-const CARRIER: Duration = Duration::from_millis(100);
+const CARRIER_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How many neighbours all namespaces of a machine may have together (arp(7)), for each family: a container has one for each that
 /// it talks to.
@@ -28,8 +28,8 @@ const LIMITS: [(&str, u32); 3] = [("gc_thresh3", 65_536), ("gc_thresh2", 49_152)
 
 /// Raises the neighbour table limits: with lower ones, new connections fail once there are many containers. Only the
 /// initial namespace has these sysctls.
-pub(crate) fn make_room() {
-    for (path, least) in too_small(|path| sysctl::read(path).ok()) {
+pub(crate) fn raise_table_limits() {
+    for (path, least) in low_table_limits(|path| sysctl::read(path).ok()) {
         if let Err(error) = sysctl::write(&path, &least.to_string()) {
             tracing::warn!(%error, path, "cannot enlarge the neighbour table");
         }
@@ -44,7 +44,7 @@ pub(crate) fn announce(state: &State, record: &SandboxRecord, before: Option<&Sa
     for leg in record.sandbox.endpoints.iter().filter(|leg| is_new(leg)) {
         let told = match leg.overlay {
             true => unlearn(state, leg, linux),
-            false if leg.is_bridged() && plan::is_announced(state, leg) => announce_leg(record, leg, linux),
+            false if leg.is_bridged() && plan::is_announced(state, leg) => announce_endpoint(record, leg, linux),
             false => Ok(()),
         };
         if let Err(failure) = told {
@@ -56,22 +56,24 @@ pub(crate) fn announce(state: &State, record: &SandboxRecord, before: Option<&Sa
 /// A late frame of the address' last holder may have taught the bridge that it is behind the tunnel: a server that only listens would
 /// get nothing for five minutes.
 fn unlearn(state: &State, leg: &Endpoint, linux: &mut Linux) -> Result<()> {
-    let (place, operation) = (state.overlay_place(&leg.network), || format!("unlearn {}", leg.mac));
-    linux.on_link(&place, names::OVERLAY_VXLAN, operation, |socket, tunnel| route::unlearn(socket, tunnel, leg.mac.0))
+    let (place, operation) = (state.overlay_namespace(&leg.network), || format!("unlearn {}", leg.mac));
+    linux.on_link(&place, names::OVERLAY_VXLAN, operation, |socket, tunnel| {
+        route::delete_port_fdb_entry(socket, tunnel, leg.mac.0)
+    })
 }
 
 /// A link announces its addresses whenever its MAC address is set, even to the same value (`arp_notify`, `ndisc_notify`
 /// in the kernel's ip-sysctl).
-fn announce_leg(record: &SandboxRecord, leg: &Endpoint, linux: &mut Linux) -> Result<()> {
+fn announce_endpoint(record: &SandboxRecord, leg: &Endpoint, linux: &mut Linux) -> Result<()> {
     let (id, operation) = (&record.intent.id, || format!("announce {}", leg.interface));
-    linux.on_link(&Place::Host, &names::veth(id.as_str(), leg.network.as_str()), operation, |socket, port| {
-        let end = Instant::now() + CARRIER;
-        while route::link_at(socket, port)?.is_some_and(|port| !port.running) && Instant::now() < end {
+    linux.on_link(&NetnsId::Host, &names::veth(id.as_str(), leg.network.as_str()), operation, |socket, port| {
+        let end = Instant::now() + CARRIER_TIMEOUT;
+        while route::link_by_index(socket, port)?.is_some_and(|port| !port.running) && Instant::now() < end {
             thread::sleep(Duration::from_micros(100));
         }
         Ok(())
     })?;
-    let inside = Place::Named(names::sandbox_namespace(id));
+    let inside = NetnsId::Named(names::sandbox_namespace(id));
     let same = LinkChange { mac: Some(leg.mac.0), ..LinkChange::default() };
     linux.on_link(&inside, &leg.interface, operation, |socket, link| route::set_link(socket, link, same))
 }
@@ -79,7 +81,7 @@ fn announce_leg(record: &SandboxRecord, leg: &Endpoint, linux: &mut Linux) -> Re
 /// For each container, the operations that flush its neighbour entries for addresses that became service VIPs since
 /// `before`. On an overlay an address determines its MAC address, but a VIP has the balancer's: a container with the
 /// old entry would lose packets for most of a minute. In the opposite case the balancer forwards what it gets.
-pub(crate) fn outdated(state: &State, before: &NodeRecord, after: &NodeRecord) -> Vec<Vec<Op>> {
+pub(crate) fn stale_vip_neighbours(state: &State, before: &NodeRecord, after: &NodeRecord) -> Vec<Vec<Op>> {
     let mut taken = Vec::new();
     for (old, new) in after.intent.services.since(&before.intent.services) {
         if let Some(new) = new
@@ -87,7 +89,7 @@ pub(crate) fn outdated(state: &State, before: &NodeRecord, after: &NodeRecord) -
             && old.is_none_or(|old| old.vip != new.vip)
             && let Some(network) = after.overlay(&new.network).filter(|network| !network.ingress)
         {
-            let beside = state.ipv6_subnet(network).map(|subnet| IpAddr::from(ipv6::beside(subnet, vip)));
+            let beside = state.ipv6_subnet(network).map(|subnet| IpAddr::from(ipv6::embed_ipv4(subnet, vip)));
             for address in std::iter::once(IpAddr::from(vip)).chain(beside) {
                 taken.push((&network.id, address, names::mac_of(vip)));
             }
@@ -97,7 +99,7 @@ pub(crate) fn outdated(state: &State, before: &NodeRecord, after: &NodeRecord) -
         let mut ops = Vec::new();
         for &(network, address, mac) in &taken {
             if let Some(leg) = record.sandbox.endpoints.iter().find(|leg| leg.network == *network) {
-                let place = Place::Named(names::sandbox_namespace(&record.intent.id));
+                let place = NetnsId::Named(names::sandbox_namespace(&record.intent.id));
                 ops.push(Op::RemoveNeighbour { place, link: leg.interface.clone(), address, mac });
             }
         }
@@ -106,10 +108,10 @@ pub(crate) fn outdated(state: &State, before: &NodeRecord, after: &NodeRecord) -
     state.records().map(of_container).filter(|ops| !ops.is_empty()).collect()
 }
 
-/// Removes what is [`outdated`], with the socket of one container at a time.
-pub(crate) fn forget(paths: &NetPaths, outdated: &[Vec<Op>]) {
+/// Removes what is [`stale_vip_neighbours`], with the socket of one container at a time.
+pub(crate) fn flush_stale(paths: &NetPaths, outdated: &[Vec<Op>]) {
     for ops in outdated {
-        if let Err(failure) = apply::down(&mut Linux::new(paths), ops) {
+        if let Err(failure) = apply::execute_best_effort(&mut Linux::new(paths), ops) {
             tracing::debug!(%failure, "cannot flush a container's neighbour entry for a service address; it will \
                          expire");
         }
@@ -117,7 +119,7 @@ pub(crate) fn forget(paths: &NetPaths, outdated: &[Vec<Op>]) {
 }
 
 /// The neighbour table sysctls that are too low, with their minimum values.
-pub(crate) fn too_small(read: impl Fn(&str) -> Option<String>) -> Vec<(String, u32)> {
+pub(crate) fn low_table_limits(read: impl Fn(&str) -> Option<String>) -> Vec<(String, u32)> {
     let all = ["ipv4", "ipv6"].into_iter().flat_map(|family| LIMITS.map(|(name, least)| (family, name, least)));
     let paths = all.map(|(family, name, least)| (format!("net/{family}/neigh/default/{name}"), least));
     let is_less = |(path, least): &(String, u32)| {
@@ -134,7 +136,7 @@ mod tests {
     fn both_families_have_room() {
         let usual = |path: &str| Some(if path.ends_with('3') { "1024\n" } else { "90000\n" }.to_owned());
         let small = ["net/ipv4/neigh/default/gc_thresh3", "net/ipv6/neigh/default/gc_thresh3"];
-        assert_eq!(too_small(usual), small.map(|path| (path.to_owned(), 65_536)));
-        assert!(too_small(|_| None).is_empty());
+        assert_eq!(low_table_limits(usual), small.map(|path| (path.to_owned(), 65_536)));
+        assert!(low_table_limits(|_| None).is_empty());
     }
 }

@@ -23,24 +23,25 @@ use crate::model::ids::MacAddress;
 use crate::model::macvlan::{Parent, Vlan};
 use crate::model::names;
 use crate::model::{
-    Family, Firewall, Layer, Link, LinkKind, Place, Plan, PortMode, Reach, Route, Scope, Sealing, Space, WayBack,
+    Family, Firewall, IpsecState, Layer, Link, LinkKind, NetnsId, NetnsScope, NetnsState, Plan, PortMode, ReturnRoute,
+    Route, Scope,
 };
 use crate::reconcile::linux;
 use crate::reconcile::linux::Linux;
 
 /// The link of the default route in this thread's namespace.
-pub(crate) fn way_out_link() -> Option<String> {
-    way_out(&std::fs::read_to_string("/proc/thread-self/net/route").ok()?).map(str::to_owned)
+pub(crate) fn default_route_link() -> Option<String> {
+    parse_default_route_link(&std::fs::read_to_string("/proc/thread-self/net/route").ok()?).map(str::to_owned)
 }
 
 /// Its MTU, in octets.
-pub(crate) fn way_out_mtu() -> Option<u32> {
-    sys::mtu_of(&way_out_link()?).ok()
+pub(crate) fn default_route_mtu() -> Option<u32> {
+    sys::mtu_of(&default_route_link()?).ok()
 }
 
 /// The link of the first default route in the table that the kernel shows: destination, metric and mask are the second, seventh
 /// and eighth column.
-fn way_out(routes: &str) -> Option<&str> {
+fn parse_default_route_link(routes: &str) -> Option<&str> {
     let defaults = routes.lines().filter_map(|line| {
         let words: Vec<&str> = line.split_ascii_whitespace().collect();
         match words.as_slice() {
@@ -66,34 +67,38 @@ pub(crate) fn observe(linux: &mut Linux, scope: &Scope, desired: &Plan, mut know
             continue;
         }
         let wanted = desired.places.get(place);
-        let mut space = Space::default();
-        links(linux, place, reach, wanted, &mut space, &mut indices)?;
+        let mut space = NetnsState::default();
+        observe_links(linux, place, reach, wanted, &mut space, &mut indices)?;
         if wanted.is_some_and(|wanted| wanted.sealing.is_some()) {
-            space.sealing = sealing(linux, place)?;
+            space.sealing = observe_ipsec(linux, place)?;
         }
-        match known.places.get_mut(place).filter(|_| *reach == Reach::Whole) {
+        match known.places.get_mut(place).filter(|_| *reach == NetnsScope::Whole) {
             Some(known) => {
-                routes(linux, place, reach, wanted, &mut space)?;
-                take_as_known(known, &mut space);
+                observe_routes(linux, place, reach, wanted, &mut space)?;
+                reuse_known_state(known, &mut space);
             }
-            None if wanted.is_some() || *reach == Reach::Whole => content(linux, place, reach, wanted, &mut space)?,
+            None if wanted.is_some() || *reach == NetnsScope::Whole => {
+                observe_namespace_state(linux, place, reach, wanted, &mut space)?
+            }
             None => {}
         }
         // This table changes as containers come and go, so it is read even if the rest was taken from `known`.
-        if wanted.is_some_and(|wanted| wanted.guard.is_some()) || matches!(reach, Reach::Links { firewall: true, .. }) {
-            space.guard = firewall(linux, place, Layer::Frames, wanted)?;
+        if wanted.is_some_and(|wanted| wanted.guard.is_some())
+            || matches!(reach, NetnsScope::Links { firewall: true, .. })
+        {
+            space.guard = observe_firewall(linux, place, Layer::Frames, wanted)?;
         }
         observed.places.insert(place.clone(), space);
     }
-    pair_up(&mut observed, desired, &indices);
-    linux.note_indices(indices.into_iter().map(|(link, (index, _))| (link, index)));
+    match_veth_peers(&mut observed, desired, &indices);
+    linux.cache_link_indices(indices.into_iter().map(|(link, (index, _))| (link, index)));
     for (place, space) in &mut observed.places {
-        keep_pairs(known.places.get(place), space);
+        keep_known_veth_peers(known.places.get(place), space);
     }
     Ok(observed)
 }
 
-fn take_as_known(known: &mut Space, space: &mut Space) {
+fn reuse_known_state(known: &mut NetnsState, space: &mut NetnsState) {
     use std::mem::take;
     let there = |link: &String| {
         space
@@ -110,7 +115,7 @@ fn take_as_known(known: &mut Space, space: &mut Space) {
 }
 
 /// Keeps the known pairing of veths whose other end was not observed.
-pub(crate) fn keep_pairs(known: Option<&Space>, space: &mut Space) {
+pub(crate) fn keep_known_veth_peers(known: Option<&NetnsState>, space: &mut NetnsState) {
     for (name, link) in &mut space.links {
         let known = known.and_then(|known| known.links.get(name)).map(|known| &known.kind);
         if let (LinkKind::Veth { peer: None, .. }, Some(kind @ LinkKind::Veth { .. })) = (&link.kind, known) {
@@ -120,24 +125,24 @@ pub(crate) fn keep_pairs(known: Option<&Space>, space: &mut Space) {
 }
 
 /// Index and peer's index of every observed link.
-type Indices = BTreeMap<(Place, String), (u32, Option<u32>)>;
+type Indices = BTreeMap<(NetnsId, String), (u32, Option<u32>)>;
 
-fn failed<'a>(what: &'static str, place: &'a Place) -> impl FnOnce(std::io::Error) -> Error + 'a {
+fn failed<'a>(what: &'static str, place: &'a NetnsId) -> impl FnOnce(std::io::Error) -> Error + 'a {
     move |source| Error::Observe { what, place: place.to_string(), source }
 }
 
-fn links(
+fn observe_links(
     linux: &mut Linux,
-    place: &Place,
-    reach: &Reach,
-    wanted: Option<&Space>,
-    space: &mut Space,
+    place: &NetnsId,
+    reach: &NetnsScope,
+    wanted: Option<&NetnsState>,
+    space: &mut NetnsState,
     indices: &mut Indices,
 ) -> Result<()> {
-    let socket = linux.route(place)?;
+    let socket = linux.route_socket(place)?;
     let found = match reach {
-        Reach::Whole => route::links(socket).map_err(failed("links", place))?,
-        Reach::Links { names, .. } | Reach::Sandbox { names, .. } => {
+        NetnsScope::Whole => route::links(socket).map_err(failed("links", place))?,
+        NetnsScope::Links { names, .. } | NetnsScope::Sandbox { names, .. } => {
             let mut found = Vec::new();
             for name in names {
                 found.extend(route::link(socket, name).map_err(failed("links", place))?);
@@ -145,13 +150,13 @@ fn links(
             found
         }
     };
-    let parents = parents(linux, &found).map_err(failed("links", place))?;
-    let socket = linux.route(place)?;
+    let parents = parent_link_names(linux, &found).map_err(failed("links", place))?;
+    let socket = linux.route_socket(place)?;
     let mut by_index: BTreeMap<u32, String> = found.iter().map(|link| (link.index, link.name.clone())).collect();
     for link in &found {
-        let kind = kind_of(link, &parents);
+        let kind = link_kind(link, &parents);
         // Fallback devices of tunnel modules appear in every namespace and cannot be removed.
-        if kind == LinkKind::Other && *reach == Reach::Whole {
+        if kind == LinkKind::Other && *reach == NetnsScope::Whole {
             by_index.remove(&link.index);
             continue;
         }
@@ -166,12 +171,12 @@ fn links(
         let Some(link) = by_index.get(&index).filter(|link| *link != "lo") else { continue };
         let entry = (link.clone(), address);
         let ours = match reach {
-            Reach::Sandbox { addresses, .. } => {
+            NetnsScope::Sandbox { addresses, .. } => {
                 addresses.contains(&entry) || wanted.is_some_and(|wanted| wanted.addresses.contains(&entry))
             }
-            Reach::Whole => true,
+            NetnsScope::Whole => true,
             // A bridge on which the host is to have no address has those that its owner gives it.
-            Reach::Links { .. } => {
+            NetnsScope::Links { .. } => {
                 let is_alike = |planned: IpAddr| planned.is_ipv4() == entry.1.addr().is_ipv4();
                 wanted.into_iter().flat_map(|it| &it.addresses).any(|(on, own)| *on == entry.0 && is_alike(own.addr()))
             }
@@ -191,17 +196,17 @@ fn families(mut wanted: impl Iterator<Item = IpAddr>) -> impl Iterator<Item = Fa
 }
 
 /// The names of the host's links that some of these are on, by number.
-fn parents(linux: &mut Linux, links: &[KernelLink]) -> io::Result<BTreeMap<u32, String>> {
+fn parent_link_names(linux: &mut Linux, links: &[KernelLink]) -> io::Result<BTreeMap<u32, String>> {
     let mut names = BTreeMap::new();
     for index in links.iter().filter(|link| link.sharing.is_some() || link.vlan.is_some()).filter_map(|link| link.peer)
     {
-        let socket = linux.route(&Place::Host).map_err(io::Error::other)?;
-        names.extend(route::link_at(socket, index)?.map(|parent| (index, parent.name)));
+        let socket = linux.route_socket(&NetnsId::Host).map_err(io::Error::other)?;
+        names.extend(route::link_by_index(socket, index)?.map(|parent| (index, parent.name)));
     }
     Ok(names)
 }
 
-fn kind_of(link: &KernelLink, parents: &BTreeMap<u32, String>) -> LinkKind {
+fn link_kind(link: &KernelLink, parents: &BTreeMap<u32, String>) -> LinkKind {
     let parent = || link.peer.and_then(|index| parents.get(&index)).cloned().unwrap_or_default();
     if let Some(sharing) = link.sharing {
         return LinkKind::Shared(Parent { link: parent(), sharing });
@@ -237,45 +242,57 @@ fn observed_link(link: &KernelLink, kind: LinkKind, names: &BTreeMap<u32, String
     }
 }
 
-fn content(linux: &mut Linux, place: &Place, reach: &Reach, wanted: Option<&Space>, space: &mut Space) -> Result<()> {
-    if !matches!(reach, Reach::Links { .. }) || wanted.is_some_and(|wanted| !wanted.routes.is_empty()) {
-        routes(linux, place, reach, wanted, space)?;
+fn observe_namespace_state(
+    linux: &mut Linux,
+    place: &NetnsId,
+    reach: &NetnsScope,
+    wanted: Option<&NetnsState>,
+    space: &mut NetnsState,
+) -> Result<()> {
+    if !matches!(reach, NetnsScope::Links { .. }) || wanted.is_some_and(|wanted| !wanted.routes.is_empty()) {
+        observe_routes(linux, place, reach, wanted, space)?;
     }
     if let Some(wanted) = wanted.filter(|wanted| !wanted.ways_back.is_empty()) {
-        ways_back(linux, place, wanted, space)?;
+        observe_return_routes(linux, place, wanted, space)?;
     }
-    if *reach == Reach::Whole && space.links.contains_key(names::OVERLAY_VXLAN) {
-        tunnel(linux, place, wanted, space)?;
+    if *reach == NetnsScope::Whole && space.links.contains_key(names::OVERLAY_VXLAN) {
+        observe_vxlan_entries(linux, place, wanted, space)?;
     }
-    if !matches!(reach, Reach::Links { firewall: false, .. }) {
-        space.firewall = firewall(linux, place, Family::Ipv4.into(), wanted)?;
+    if !matches!(reach, NetnsScope::Links { firewall: false, .. }) {
+        space.firewall = observe_firewall(linux, place, Family::Ipv4.into(), wanted)?;
     }
     // Others have one for as long as they are there, but for the host.
     let has_ipv6_rules = wanted.is_some_and(|wanted| wanted.firewall_ipv6.is_some());
-    if has_ipv6_rules || matches!(reach, Reach::Links { firewall: true, .. }) {
-        space.firewall_ipv6 = firewall(linux, place, Family::Ipv6.into(), wanted)?;
+    if has_ipv6_rules || matches!(reach, NetnsScope::Links { firewall: true, .. }) {
+        space.firewall_ipv6 = observe_firewall(linux, place, Family::Ipv6.into(), wanted)?;
     }
-    if shows_services(place, reach)
+    if should_observe_ipvs(place, reach)
         && let Some(family) = linux.ipvs_family()?
     {
         let socket = linux.socket(place, Protocol::Generic)?;
         (space.services, space.balances) = ipvs::services(socket, family).map_err(failed("virtual services", place))?;
     }
     if let Some(wanted) = wanted.filter(|wanted| !wanted.sysctls.is_empty()) {
-        space.sysctls = sysctls(linux, place, &wanted.sysctls)?;
+        space.sysctls = observe_sysctls(linux, place, &wanted.sysctls)?;
     }
     Ok(())
 }
 
 /// Whether to read IPVS services. Attaching a container to the mesh observes only links: that plan has no virtual
 /// services, so it would remove any that were observed.
-fn shows_services(place: &Place, reach: &Reach) -> bool {
+fn should_observe_ipvs(place: &NetnsId, reach: &NetnsScope) -> bool {
     let is_balancer = |name: &str| name == names::INGRESS_SANDBOX || name.starts_with(names::BALANCER_PREFIX);
-    *reach == Reach::Whole && matches!(place, Place::Named(name) if is_balancer(name))
+    *reach == NetnsScope::Whole && matches!(place, NetnsId::Named(name) if is_balancer(name))
 }
 
-fn routes(linux: &mut Linux, place: &Place, reach: &Reach, wanted: Option<&Space>, space: &mut Space) -> Result<()> {
-    let socket = linux.route(place)?;
+fn observe_routes(
+    linux: &mut Linux,
+    place: &NetnsId,
+    reach: &NetnsScope,
+    wanted: Option<&NetnsState>,
+    space: &mut NetnsState,
+) -> Result<()> {
+    let socket = linux.route_socket(place)?;
     let planned = || wanted.into_iter().flat_map(|wanted| &wanted.routes);
     let mut found = Vec::new();
     for family in families(planned().map(|route| route.destination.addr())) {
@@ -285,15 +302,15 @@ fn routes(linux: &mut Linux, place: &Place, reach: &Reach, wanted: Option<&Space
     // There may be a port for each container, and routes lead over none of those.
     let mut links = Vec::new();
     for index in found.iter().map(|found| found.link).collect::<BTreeSet<u32>>() {
-        links.extend(route::link_at(socket, index).map_err(failed("links", place))?);
+        links.extend(route::link_by_index(socket, index).map_err(failed("links", place))?);
     }
     for found in found {
         let Some(link) = links.iter().find(|link| link.index == found.link) else { continue };
         let route = Route { destination: found.destination, gateway: found.gateway, link: link.name.clone() };
         let ours = match reach {
-            Reach::Whole => true,
-            Reach::Sandbox { .. } if found.destination.prefix_len() == 0 => space.links.contains_key(&link.name),
-            Reach::Sandbox { .. } | Reach::Links { .. } => planned().any(|planned| *planned == route),
+            NetnsScope::Whole => true,
+            NetnsScope::Sandbox { .. } if found.destination.prefix_len() == 0 => space.links.contains_key(&link.name),
+            NetnsScope::Sandbox { .. } | NetnsScope::Links { .. } => planned().any(|planned| *planned == route),
         };
         if ours {
             space.routes.insert(route);
@@ -303,12 +320,16 @@ fn routes(linux: &mut Linux, place: &Place, reach: &Reach, wanted: Option<&Space
 }
 
 /// Those of the IPv4 addresses in `space`, on links that are up, to whose subnets there is no route at all.
-pub(crate) fn unrouted(linux: &mut Linux, place: &Place, space: &Space) -> Result<Vec<(String, Ipv4Net)>> {
+pub(crate) fn addresses_without_route(
+    linux: &mut Linux,
+    place: &NetnsId,
+    space: &NetnsState,
+) -> Result<Vec<(String, Ipv4Net)>> {
     let is_up = |link: &String| space.links.get(link).is_some_and(|link| link.up);
     let addresses = space.addresses.iter().filter(|(link, address)| is_up(link) && address.prefix_len() < 32);
     let mut addresses: Vec<_> = addresses.filter_map(|(link, address)| Some((link.clone(), ipv4(*address)?))).collect();
     if !addresses.is_empty() {
-        let routes = route::routes(linux.route(place)?, Family::Ipv4).map_err(failed("routes", place))?;
+        let routes = route::routes(linux.route_socket(place)?, Family::Ipv4).map_err(failed("routes", place))?;
         let reached: BTreeSet<IpNet> = routes.into_iter().map(|route| route.destination).collect();
         addresses.retain(|(_, address)| !reached.contains(&address.trunc().into()));
     }
@@ -316,23 +337,33 @@ pub(crate) fn unrouted(linux: &mut Linux, place: &Place, space: &Space) -> Resul
 }
 
 /// Reads the policy routing entries of the links for which the plan has any.
-fn ways_back(linux: &mut Linux, place: &Place, wanted: &Space, space: &mut Space) -> Result<()> {
-    let socket = linux.route(place)?;
+fn observe_return_routes(
+    linux: &mut Linux,
+    place: &NetnsId,
+    wanted: &NetnsState,
+    space: &mut NetnsState,
+) -> Result<()> {
+    let socket = linux.route_socket(place)?;
     let links: BTreeSet<&String> = wanted.ways_back.iter().map(|way| &way.link).collect();
     for name in links {
         let Some(link) = route::link(socket, name).map_err(failed("links", place))? else { continue };
         for family in families(wanted.ways_back.iter().map(|way| way.entry)) {
             let entries = netlink::policy_routing::list(socket, family, link.index);
             let entries = entries.map_err(failed("policy routing rules", place))?.into_iter();
-            space.ways_back.extend(entries.map(|entry| WayBack { link: name.clone(), entry }));
+            space.ways_back.extend(entries.map(|entry| ReturnRoute { link: name.clone(), entry }));
         }
     }
     Ok(())
 }
 
-fn tunnel(linux: &mut Linux, place: &Place, wanted: Option<&Space>, space: &mut Space) -> Result<()> {
+fn observe_vxlan_entries(
+    linux: &mut Linux,
+    place: &NetnsId,
+    wanted: Option<&NetnsState>,
+    space: &mut NetnsState,
+) -> Result<()> {
     let name = names::OVERLAY_VXLAN;
-    let socket = linux.route(place)?;
+    let socket = linux.route_socket(place)?;
     let Some(link) = route::link(socket, name).map_err(failed("links", place))? else { return Ok(()) };
     for family in families(wanted.into_iter().flat_map(|wanted| wanted.neighbours.keys()).map(|(_, address)| *address))
     {
@@ -340,13 +371,18 @@ fn tunnel(linux: &mut Linux, place: &Place, wanted: Option<&Space>, space: &mut 
             space.neighbours.insert((name.to_owned(), address), MacAddress(mac));
         }
     }
-    for (mac, node) in route::forwarding(socket, link.index).map_err(failed("forwarding entries", place))? {
+    for (mac, node) in route::vxlan_fdb_entries(socket, link.index).map_err(failed("forwarding entries", place))? {
         space.forwarding.insert((name.to_owned(), MacAddress(mac)), node);
     }
     Ok(())
 }
 
-fn firewall(linux: &mut Linux, place: &Place, layer: Layer, wanted: Option<&Space>) -> Result<Option<Firewall>> {
+fn observe_firewall(
+    linux: &mut Linux,
+    place: &NetnsId,
+    layer: Layer,
+    wanted: Option<&NetnsState>,
+) -> Result<Option<Firewall>> {
     let wanted = wanted.and_then(|wanted| wanted.table(layer));
     let needed = wanted.is_some();
     let socket = match linux.socket(place, Protocol::Netfilter) {
@@ -366,7 +402,7 @@ fn firewall(linux: &mut Linux, place: &Place, layer: Layer, wanted: Option<&Spac
 }
 
 /// A kernel without IPsec has nothing of ours.
-fn sealing(linux: &mut Linux, place: &Place) -> Result<Option<Sealing>> {
+fn observe_ipsec(linux: &mut Linux, place: &NetnsId) -> Result<Option<IpsecState>> {
     match linux.socket(place, Protocol::Xfrm) {
         Ok(socket) => xfrm::list(socket).map(Some).map_err(failed("keys of encrypted networks", place)),
         Err(Error::Socket { .. }) => Ok(None),
@@ -374,8 +410,12 @@ fn sealing(linux: &mut Linux, place: &Place) -> Result<Option<Sealing>> {
     }
 }
 
-fn sysctls(linux: &Linux, place: &Place, wanted: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>> {
-    linux.inside(place, || {
+fn observe_sysctls(
+    linux: &Linux,
+    place: &NetnsId,
+    wanted: &BTreeMap<String, String>,
+) -> Result<BTreeMap<String, String>> {
+    linux.run_in_namespace(place, || {
         let (settings, mut values) = (Settings::default(), BTreeMap::new());
         for (name, value) in wanted {
             match settings.read(name) {
@@ -384,7 +424,7 @@ fn sysctls(linux: &Linux, place: &Place, wanted: &BTreeMap<String, String>) -> R
                     values.insert(name.clone(), words.join(" "));
                 }
                 // What this kernel does not have is as good as set.
-                Err(_) if linux::is_optional(name) => {
+                Err(_) if linux::is_optional_sysctl(name) => {
                     values.insert(name.clone(), value.clone());
                 }
                 Err(_) => {}
@@ -395,7 +435,7 @@ fn sysctls(linux: &Linux, place: &Place, wanted: &BTreeMap<String, String>) -> R
 }
 
 /// Records the peer of each veth that is paired as planned: both ends name each other's index.
-fn pair_up(observed: &mut Plan, desired: &Plan, indices: &Indices) {
+fn match_veth_peers(observed: &mut Plan, desired: &Plan, indices: &Indices) {
     let mut paired = BTreeSet::new();
     for (place, space) in &desired.places {
         for (name, link) in &space.links {
@@ -425,10 +465,10 @@ mod tests {
 
     #[test]
     fn virtual_services_are_seen_only_where_they_are_planned() {
-        let mesh = Place::Named(names::INGRESS_SANDBOX.to_owned());
-        let port = Reach::Links { names: BTreeSet::from(["skv0".to_owned()]), firewall: false };
-        assert!(shows_services(&mesh, &Reach::Whole) && !shows_services(&mesh, &port));
-        assert!(!shows_services(&Place::Host, &Reach::Whole));
+        let mesh = NetnsId::Named(names::INGRESS_SANDBOX.to_owned());
+        let port = NetnsScope::Links { names: BTreeSet::from(["skv0".to_owned()]), firewall: false };
+        assert!(should_observe_ipvs(&mesh, &NetnsScope::Whole) && !should_observe_ipvs(&mesh, &port));
+        assert!(!should_observe_ipvs(&NetnsId::Host, &NetnsScope::Whole));
     }
 
     #[test]
@@ -437,7 +477,7 @@ mod tests {
                       wlan0\t00000000\t0100A8C0\t0003\t0\t0\t600\t00000000\t0\t0\t0\n\
                       eth0\t00000000\t0100A8C0\t0003\t0\t0\t100\t00000000\t0\t0\t0\n\
                       tun0\t00000000\t00000000\t0001\t0\t0\t0\t00000080\t0\t0\t0\n";
-        assert_eq!(way_out(routes), Some("eth0"));
-        assert_eq!(way_out(""), None);
+        assert_eq!(parse_default_route_link(routes), Some("eth0"));
+        assert_eq!(parse_default_route_link(""), None);
     }
 }

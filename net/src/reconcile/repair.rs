@@ -2,7 +2,7 @@
 //! do it.
 //!
 //! Called by `connect` when it plans the shared rules in full, which checks the links, and by `cli/engine` for every
-//! command, which checks [`Landmarks`]. Invariant: a failed repair does not fail the requested operation.
+//! command, which checks [`HostFingerprint`]. Invariant: a failed repair does not fail the requested operation.
 
 use skep_common::error::chain_of;
 use skep_common::files::load;
@@ -10,16 +10,16 @@ use skep_common::files::load;
 use crate::error::Result;
 use crate::host::firewalld;
 use crate::kernel::netlink::{NetlinkSocket, Protocol};
-use crate::kernel::netns::outside_of_event_loops;
+use crate::kernel::netns::outside_async_runtime;
 use crate::kernel::nft::table;
 use crate::model::op::Op;
 use crate::model::results::NodeReport;
-use crate::model::{Layer, Place, Plan, Scope};
+use crate::model::{Layer, NetnsId, Plan, Scope};
 use crate::net::Net;
 use crate::plan;
-use crate::reconcile::change_tracker::Vigil;
+use crate::reconcile::change_tracker::ChangeTracker;
 use crate::reconcile::fingerprint;
-use crate::reconcile::fingerprint::Landmarks;
+use crate::reconcile::fingerprint::HostFingerprint;
 use crate::reconcile::linux::Linux;
 use crate::reconcile::{diff, observe};
 use crate::state::{SandboxRecord, State};
@@ -33,7 +33,7 @@ impl Net {
         if self.uplink.is_none()
             && self.record_names().is_ok_and(|names| !names.is_empty())
             && self.may_be_damaged()
-            && let Err(failure) = outside_of_event_loops(|| self.restore_rules_now())
+            && let Err(failure) = outside_async_runtime(|| self.restore_rules_in_current_netns())
         {
             tracing::warn!(error = chain_of(&failure), "the networks of containers may be damaged");
         }
@@ -44,59 +44,65 @@ impl Net {
     ///
     /// # Errors
     /// The state or the kernel cannot be read.
-    pub fn look_after(&self) -> Result<()> {
+    pub fn repair_if_damaged(&self) -> Result<()> {
         if self.uplink.is_some() || self.record_names()?.is_empty() {
             return Ok(());
         }
         let is_damaged = |state: &State| -> Result<bool> {
-            let (_, ops) = self.look(state, self.vigil().listen(), &mut Linux::new(&self.paths))?;
+            let (_, ops) = self.scan_and_diff(state, self.change_tracker().listen(), &mut Linux::new(&self.paths))?;
             Ok(is_host_damaged(&ops))
         };
-        outside_of_event_loops(|| {
+        outside_async_runtime(|| {
             // Check without the lock first, so that no container waits. A concurrent change then looks like damage.
             if !is_damaged(&self.state()?).unwrap_or(true) {
                 return Ok(());
             }
-            let Some(_lock) = self.paths.hold_if_free()? else { return Ok(()) };
+            let Some(_lock) = self.paths.try_acquire_lock()? else { return Ok(()) };
             let state = self.state()?;
             if state.node.is_none() && is_damaged(&state)? {
-                self.repair_for_others(&state, self.vigil().listen(), &mut Linux::new(&self.paths));
+                self.repair_best_effort(&state, self.change_tracker().listen(), &mut Linux::new(&self.paths));
             }
             Ok(())
         })
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `repair_if_damaged`")]
+    pub fn look_after(&self) -> Result<()> {
+        self.repair_if_damaged()
+    }
+
     /// Whether the rules are missing (some containers need none), or the host differs from the saved fingerprint.
     fn may_be_damaged(&self) -> bool {
         let Ok(socket) = NetlinkSocket::open(Protocol::Netfilter) else { return false };
-        let has_changed = |noted: Landmarks| noted.generation != table::generation(&socket) || !noted.stand();
+        let has_changed = |noted: HostFingerprint| noted.generation != table::generation(&socket) || !noted.is_intact();
         // A table that is flushed stays. This chain is short, and never empty where a bridge is in use.
         table::has_rules(&socket, Layer::default(), plan::GUARD).is_ok_and(|has_rules| !has_rules)
             || !self.paths.node().exists()
-                && load::<Landmarks>(&self.paths.landmarks()).ok().flatten().is_some_and(has_changed)
+                && load::<HostFingerprint>(&self.paths.fingerprint()).ok().flatten().is_some_and(has_changed)
     }
 
-    fn restore_rules_now(&self) -> Result<()> {
+    fn restore_rules_in_current_netns(&self) -> Result<()> {
         // The lock's holder may be about to create or remove them.
-        let Some(lock) = self.paths.hold_if_free()? else { return Ok(()) };
+        let Some(lock) = self.paths.try_acquire_lock()? else { return Ok(()) };
         let state = self.state()?;
         let bridges = plan::bridges_in_use(&state);
-        if bridges.is_empty() || !is_at_home(&state, &bridges) {
+        if bridges.is_empty() || !is_in_bridge_namespace(&state, &bridges) {
             return Ok(());
         }
         let mut linux = Linux::new(&self.paths);
-        let mut seen = Landmarks::of(&state, &mut linux);
-        if seen.stand() && self.has_planned_rules(&state, &mut linux)? {
-            self.let_through(&state, &mut linux);
+        let mut seen = HostFingerprint::capture(&state, &mut linux);
+        if seen.is_intact() && self.has_planned_rules(&state, &mut linux)? {
+            self.allow_bridge_forwarding(&state, &mut linux);
         } else {
-            self.repair_for_others(&state, &mut Vigil::default(), &mut linux);
-            seen = Landmarks::of(&state, &mut linux).standing();
+            self.repair_best_effort(&state, &mut ChangeTracker::default(), &mut linux);
+            seen = HostFingerprint::capture(&state, &mut linux).without_missing();
         }
         if state.node.is_none() {
-            seen.note(&self.paths);
+            seen.save(&self.paths);
         }
         drop(lock);
-        firewalld::let_through(&bridges);
+        firewalld::trust_bridges(&bridges);
         Ok(())
     }
 
@@ -110,21 +116,27 @@ impl Net {
     }
 
     /// Saves the fingerprint. The caller holds the lock and has just applied the host's rules.
-    pub(crate) fn note_landmarks(&self, state: &State, linux: &mut Linux) {
+    pub(crate) fn save_fingerprint(&self, state: &State, linux: &mut Linux) {
         if self.uplink.is_none() && state.node.is_none() {
-            Landmarks::of(state, linux).note(&self.paths);
+            HostFingerprint::capture(state, linux).save(&self.paths);
         }
     }
 
     /// Runs a repair if the host's links show that something is missing. `before` is what was observed before
     /// `newcomer` was connected.
-    pub(crate) fn mend(&self, state: &State, newcomer: &SandboxRecord, before: &Plan, linux: &mut Linux) {
-        if !fingerprint::are_up(&fingerprint::ports(state)) || had_lost_bridge(state, newcomer, before) {
-            self.repair_for_others(state, &mut Vigil::default(), linux);
+    pub(crate) fn repair_after_connect(
+        &self,
+        state: &State,
+        newcomer: &SandboxRecord,
+        before: &Plan,
+        linux: &mut Linux,
+    ) {
+        if !fingerprint::are_up(&fingerprint::bridge_port_names(state)) || had_lost_bridge(state, newcomer, before) {
+            self.repair_best_effort(state, &mut ChangeTracker::default(), linux);
         }
     }
 
-    fn repair_for_others(&self, state: &State, vigil: &mut Vigil, linux: &mut Linux) {
+    fn repair_best_effort(&self, state: &State, vigil: &mut ChangeTracker, linux: &mut Linux) {
         let mut report = NodeReport::default();
         let repaired = self.repair(state, false, vigil, linux, &mut report);
         let failures = report.failures.into_iter().map(|failure| failure.error).chain(repaired.err());
@@ -135,9 +147,9 @@ impl Net {
 /// Whether `ops` repair more than changes that containers made to their own links, as routers and virtual machines do.
 /// A veth pair whose inner end was renamed would be recreated on the host, too.
 fn is_host_damaged(ops: &[Op]) -> bool {
-    let of_host = || ops.iter().filter(|op| op.place() == Place::Host);
+    let of_host = || ops.iter().filter(|op| op.namespace() == NetnsId::Host);
     let renewed: Vec<&str> = of_host().filter(|op| matches!(op, Op::RemoveLink { .. })).filter_map(Op::link).collect();
-    let settings: Vec<String> = renewed.iter().copied().map(plan::without_ipv6).collect();
+    let settings: Vec<String> = renewed.iter().copied().map(plan::disable_ipv6_sysctl).collect();
     of_host().any(|op| match op {
         Op::SetSysctls { values, .. } => values.keys().any(|name| !settings.contains(name)),
         _ => op.link().is_none_or(|link| !renewed.contains(&link)),
@@ -146,16 +158,16 @@ fn is_host_damaged(ops: &[Op]) -> bool {
 
 /// Whether this thread is in the namespace of the containers' `bridges`, which a command need not be. Their ports are
 /// checked too, as they outlive the bridges.
-fn is_at_home(state: &State, bridges: &[String]) -> bool {
+fn is_in_bridge_namespace(state: &State, bridges: &[String]) -> bool {
     let Ok(there) = crate::kernel::host_links::host_link_names() else { return false };
     bridges.iter().all(|bridge| there.contains(bridge))
-        || fingerprint::ports(state).iter().any(|port| there.contains(port))
+        || fingerprint::bridge_port_names(state).iter().any(|port| there.contains(port))
 }
 
 /// Whether a bridge was created for `newcomer` although its network has other containers: their links then exist but
 /// are attached to no bridge.
 fn had_lost_bridge(state: &State, newcomer: &SandboxRecord, before: &Plan) -> bool {
-    let Some(host) = before.places.get(&Place::Host) else { return false };
+    let Some(host) = before.places.get(&NetnsId::Host) else { return false };
     let legs = newcomer.sandbox.endpoints.iter().filter(|leg| leg.is_bridged());
     let networks = legs.filter_map(|leg| state.networks.get(&leg.network));
     networks.filter(|network| !host.links.contains_key(&plan::bridge_name(network))).any(|network| {

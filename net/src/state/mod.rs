@@ -25,7 +25,7 @@ use crate::model::intent::FIRST_MARK;
 use crate::model::intent::{NodeIntent, OverlayIntent, SandboxIntent, ServiceIntent};
 use crate::model::network::NetworkDefinition;
 use crate::model::results::{Backend, Endpoint, Sandbox};
-use crate::model::{Family, Place};
+use crate::model::{Family, NetnsId};
 use crate::model::{ipv6, names};
 
 /// Version of the record formats.
@@ -99,17 +99,22 @@ impl NodeRecord {
     }
 
     /// Whether both are equal apart from their endpoints and services.
-    pub(crate) fn has_frame_of(&self, other: &Self) -> bool {
-        self.frame() == other.frame()
+    pub(crate) fn eq_ignoring_members(&self, other: &Self) -> bool {
+        self.without_members() == other.without_members()
     }
 
     /// A copy without endpoints and services.
-    pub(crate) fn frame(&self) -> Self {
-        Self { intent: self.intent.frame(), marks: Marks::new(), mesh_entries: self.mesh_entries.clone(), ..*self }
+    pub(crate) fn without_members(&self) -> Self {
+        Self {
+            intent: self.intent.without_members(),
+            marks: Marks::new(),
+            mesh_entries: self.mesh_entries.clone(),
+            ..*self
+        }
     }
 
     /// A container's leg on the mesh's network.
-    pub(crate) fn mesh_leg<'a>(&self, record: &'a SandboxRecord) -> Option<&'a Endpoint> {
+    pub(crate) fn ingress_endpoint<'a>(&self, record: &'a SandboxRecord) -> Option<&'a Endpoint> {
         let ingress = self.ingress()?;
         record.sandbox.endpoints.iter().find(|leg| leg.overlay && leg.network == ingress.id)
     }
@@ -181,7 +186,7 @@ pub(crate) fn assign_marks(before: Option<&NodeRecord>, services: &KeyedSet<Serv
 
 /// What plans have to know of how this machine's kernel treats a family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Treatment {
+pub(crate) struct FamilySettings {
     /// Whether bridged frames pass the rules for routed packets (br_netfilter).
     pub(crate) filters_bridged: bool,
     /// Whether skep enabled forwarding on this host; if so, only skep's traffic is forwarded.
@@ -191,8 +196,8 @@ pub(crate) struct Treatment {
 /// What plans have to know of this machine's kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Kernel {
-    pub(crate) ipv4: Treatment,
-    pub(crate) ipv6: Treatment,
+    pub(crate) ipv4: FamilySettings,
+    pub(crate) ipv6: FamilySettings,
     /// Whether it has IPv6 at all.
     pub(crate) has_ipv6: bool,
     /// Whether IPVS drops the first packet of a client that reuses a port, which delays it by a second.
@@ -206,10 +211,10 @@ pub(crate) struct Kernel {
 }
 
 impl Kernel {
-    fn look(paths: &NetPaths, networks: &[NetworkDefinition]) -> Self {
-        let treatment = |family, calls| Treatment {
+    fn detect(paths: &NetPaths, networks: &[NetworkDefinition]) -> Self {
+        let treatment = |family, calls| FamilySettings {
             filters_bridged: sysctl::read(&format!("net/bridge/{calls}")).is_ok_and(|value| value.trim() == "1"),
-            forwards_for_us: ip_forward::is_ours(paths, family),
+            forwards_for_us: ip_forward::is_enabled_by_skep(paths, family),
         };
         let release = nix::sys::utsname::uname().map(|names| names.release().to_string_lossy().into_owned());
         Self {
@@ -217,12 +222,12 @@ impl Kernel {
             // The kernel finds a setting among those of all namespaces, one after the other.
             ipv6: match networks.iter().any(|network| network.ipv6.is_some()) {
                 true => treatment(Family::Ipv6, "bridge-nf-call-ip6tables"),
-                false => Treatment::default(),
+                false => FamilySettings::default(),
             },
             has_ipv6: sysctl::has_ipv6(),
             delays_reuse: release.as_deref().is_ok_and(delays_reuse),
-            guards_bridges: !paths.unguarded().exists(),
-            times_services: !paths.untimed().exists(),
+            guards_bridges: !paths.no_bridge_rules_marker().exists(),
+            times_services: !paths.no_service_timeouts_marker().exists(),
             foresees_sealing: release.is_ok_and(|release| !is_before(&release, &[4, 20])),
         }
     }
@@ -259,7 +264,7 @@ impl State {
     /// Of what was read, without the node's record.
     pub(crate) fn new(paths: &NetPaths, networks: Vec<NetworkDefinition>, sandboxes: &[Arc<SandboxRecord>]) -> Self {
         Self {
-            kernel: Kernel::look(paths, &networks),
+            kernel: Kernel::detect(paths, &networks),
             networks: networks.into_iter().map(|network| (network.id.clone(), network)).collect(),
             sandboxes: sandboxes.iter().map(|record| (record.intent.id.clone(), Arc::clone(record))).collect(),
             node: None,
@@ -300,16 +305,16 @@ impl State {
 
     /// The namespace in which an overlay's bridge is. The mesh's is where it is balanced: a namespace more on the way takes a
     /// tenth of its speed.
-    pub(crate) fn overlay_place(&self, id: &NetworkId) -> Place {
+    pub(crate) fn overlay_namespace(&self, id: &NetworkId) -> NetnsId {
         let is_mesh = self.node.as_deref().and_then(NodeRecord::ingress).is_some_and(|ingress| ingress.id == *id);
-        Place::Named(if is_mesh { names::INGRESS_SANDBOX.to_owned() } else { names::overlay_namespace(id) })
+        NetnsId::Named(if is_mesh { names::INGRESS_SANDBOX.to_owned() } else { names::overlay_namespace(id) })
     }
 
     /// The IPv6 subnet of an overlay, where this machine can carry one: the smallest packet that each link has to take is larger
     /// than with IPv4 (RFC 8200, section 5).
     pub(crate) fn ipv6_subnet(&self, network: &OverlayIntent) -> Option<Ipv6Net> {
         let mtu = self.node.as_ref().map_or(0, |node| node.mtu(network));
-        network.ipv6_subnet.filter(|_| self.kernel.has_ipv6 && mtu >= ipv6::LEAST_MTU)
+        network.ipv6_subnet.filter(|_| self.kernel.has_ipv6 && mtu >= ipv6::MIN_MTU)
     }
 
     /// The address on the gateway bridge at which the routing mesh is entered over IPv6, where it has that.
@@ -317,7 +322,7 @@ impl State {
         let node = self.node.as_ref()?;
         self.ipv6_subnet(node.ingress()?)?;
         let subnet = self.gateway_bridge()?.ipv6.as_ref()?.subnet.filter(|subnet| subnet.prefix_len() <= 96)?;
-        Some(ipv6::beside(subnet, node.ingress_gateway_address?))
+        Some(ipv6::embed_ipv4(subnet, node.ingress_gateway_address?))
     }
 
     /// Addresses of a local network that are in use, the gateway's among them.

@@ -15,7 +15,7 @@ use crate::model::network::NetworkDefinition;
 use crate::state::store::NetworkSpec;
 
 /// What all of them begin with.
-const DOCKERS: &str = "com.docker.network.";
+const DOCKER_OPTION_PREFIX: &str = "com.docker.network.";
 
 pub(crate) const ICC: &str = "com.docker.network.bridge.enable_icc";
 pub(crate) const MASQUERADE: &str = "com.docker.network.bridge.enable_ip_masquerade";
@@ -53,7 +53,7 @@ pub(crate) enum GatewayMode {
 
 impl GatewayMode {
     /// As docker calls it.
-    fn read(value: &str) -> Option<Self> {
+    fn parse(value: &str) -> Option<Self> {
         match value {
             "nat" => Some(Self::Nat),
             "nat-unprotected" => Some(Self::Unprotected),
@@ -71,12 +71,12 @@ impl NetworkDefinition {
 
     pub(crate) fn gateway_mode(&self, family: Family) -> GatewayMode {
         let option = if family == Family::Ipv4 { MODE_IPV4 } else { MODE_IPV6 };
-        self.option(option, GatewayMode::read).unwrap_or_default()
+        self.option(option, GatewayMode::parse).unwrap_or_default()
     }
 
     /// Whether the host has the gateway's address.
-    pub(crate) fn is_hosts_gateway(&self, family: Family) -> bool {
-        let is_inhibited = family == Family::Ipv4 && self.option(INHIBIT, truth) == Some(true);
+    pub(crate) fn host_has_gateway_address(&self, family: Family) -> bool {
+        let is_inhibited = family == Family::Ipv4 && self.option(INHIBIT, parse_bool) == Some(true);
         !is_inhibited && self.gateway_mode(family) != GatewayMode::Isolated
     }
 
@@ -92,7 +92,7 @@ impl NetworkDefinition {
     }
 
     /// The host address on which ports are published that name none.
-    pub(crate) fn binding(&self) -> Option<IpAddr> {
+    pub(crate) fn default_host_binding(&self) -> Option<IpAddr> {
         self.option(BINDING, |value| value.parse().ok())
     }
 }
@@ -103,26 +103,26 @@ pub(crate) fn interface_prefix(network: Option<&NetworkDefinition>) -> &str {
 }
 
 /// Rejects options that are invalid or unsupported.
-pub(crate) fn check(spec: &NetworkSpec) -> Result<()> {
-    let dockers = spec.options.iter().filter(|(option, _)| option.starts_with(DOCKERS));
+pub(crate) fn validate_options(spec: &NetworkSpec) -> Result<()> {
+    let dockers = spec.options.iter().filter(|(option, _)| option.starts_with(DOCKER_OPTION_PREFIX));
     for (option, value) in dockers {
-        if let Some(reason) = objection(spec, option, value) {
-            return Err(unfit(spec, format!("option {option}={value} {reason}")));
+        if let Some(reason) = rejection_reason(spec, option, value) {
+            return Err(invalid_option(spec, format!("option {option}={value} {reason}")));
         }
     }
     Ok(())
 }
 
-fn unfit(spec: &NetworkSpec, reason: String) -> Error {
+fn invalid_option(spec: &NetworkSpec, reason: String) -> Error {
     Error::InvalidOption { network: spec.name.clone(), reason }
 }
 
 /// What is wrong with an option of docker's, if anything is.
-fn objection(spec: &NetworkSpec, option: &str, value: &str) -> Option<&'static str> {
+fn rejection_reason(spec: &NetworkSpec, option: &str, value: &str) -> Option<&'static str> {
     let (holds, otherwise) = match option {
         // These are looked at where they are used.
         MTU | BRIDGE_NAME => return None,
-        ICC | MASQUERADE | INHIBIT => (truth(value).is_some(), "is neither true nor false"),
+        ICC | MASQUERADE | INHIBIT => (parse_bool(value).is_some(), "is neither true nor false"),
         BINDING | SOURCE_IPV4 => (value.parse::<Ipv4Addr>().is_ok(), "is not an IPv4 address"),
         SOURCE_IPV6 => (value.parse::<Ipv6Addr>().is_ok(), "is not an IPv6 address"),
         TRUSTED => (
@@ -134,20 +134,24 @@ fn objection(spec: &NetworkSpec, option: &str, value: &str) -> Option<&'static s
             "is not a valid interface name prefix: at most 12 characters, \
                          without spaces",
         ),
-        MODE_IPV4 | MODE_IPV6 => match GatewayMode::read(value) {
+        MODE_IPV4 | MODE_IPV6 => match GatewayMode::parse(value) {
             Some(GatewayMode::Isolated) => (spec.internal, "requires a network created with --internal"),
             mode => (mode.is_some(), "must be nat, nat-unprotected, routed or isolated"),
         },
         // Options that Docker sets by itself.
-        "com.docker.network.bridge.default_bridge" => (truth(value) == Some(false), "is not supported"),
-        "com.docker.network.enable_ipv4" => (truth(value) == Some(!spec.ipv6_only), "is not supported: use --ipv4"),
-        "com.docker.network.enable_ipv6" => (truth(value) == Some(spec.ipv6.is_some()), "is not supported: use --ipv6"),
+        "com.docker.network.bridge.default_bridge" => (parse_bool(value) == Some(false), "is not supported"),
+        "com.docker.network.enable_ipv4" => {
+            (parse_bool(value) == Some(!spec.ipv6_only), "is not supported: use --ipv4")
+        }
+        "com.docker.network.enable_ipv6" => {
+            (parse_bool(value) == Some(spec.ipv6.is_some()), "is not supported: use --ipv6")
+        }
         _ => (false, "is not supported"),
     };
     let needs_machine = match option {
         SOURCE_IPV4 | SOURCE_IPV6 | TRUSTED => true,
         MODE_IPV4 | MODE_IPV6 => {
-            matches!(GatewayMode::read(value), Some(GatewayMode::Unprotected | GatewayMode::Routed))
+            matches!(GatewayMode::parse(value), Some(GatewayMode::Unprotected | GatewayMode::Routed))
         }
         _ => false,
     };
@@ -161,7 +165,7 @@ fn objection(spec: &NetworkSpec, option: &str, value: &str) -> Option<&'static s
 
 /// Validates a bridge name chosen by the user. An existing link is rejected: skep does not own it, and would delete it
 /// with the network.
-pub(crate) fn own_bridge(name: &str, network: &str) -> Result<String> {
+pub(crate) fn validate_bridge_name(name: &str, network: &str) -> Result<String> {
     let reason = match is_link_name(name, LINK_NAME_MAX) {
         false => "is not a valid interface name: at most 15 characters, without spaces and any of / : %",
         true if crate::kernel::host_links::host_link(name)?.is_some() => "already exists",
@@ -170,7 +174,7 @@ pub(crate) fn own_bridge(name: &str, network: &str) -> Result<String> {
     Err(Error::InvalidOption { network: network.to_owned(), reason: format!("bridge {name} {reason}") })
 }
 
-fn truth(value: &str) -> Option<bool> {
+fn parse_bool(value: &str) -> Option<bool> {
     match value.to_ascii_lowercase().as_str() {
         "true" | "1" => Some(true),
         "false" | "0" => Some(false),
@@ -179,18 +183,19 @@ fn truth(value: &str) -> Option<bool> {
 }
 
 /// The value of a boolean option that defaults to true.
-pub(crate) fn is_on(spec: &NetworkSpec, option: &str) -> bool {
-    spec.options.get(option).and_then(|value| truth(value)).unwrap_or(true)
+pub(crate) fn is_enabled(spec: &NetworkSpec, option: &str) -> bool {
+    spec.options.get(option).and_then(|value| parse_bool(value)).unwrap_or(true)
 }
 
 /// The MTU that was asked for, in octets.
 pub(crate) fn mtu(spec: &NetworkSpec) -> Result<Option<u32>> {
     let Some(text) = spec.options.get(MTU) else { return Ok(None) };
     match text.parse() {
-        Ok(mtu) if spec.ipv6.is_some() && mtu < crate::model::ipv6::LEAST_MTU => {
-            Err(unfit(spec, format!("MTU {mtu} is too small for IPv6: at least {}", crate::model::ipv6::LEAST_MTU)))
-        }
+        Ok(mtu) if spec.ipv6.is_some() && mtu < crate::model::ipv6::MIN_MTU => Err(invalid_option(
+            spec,
+            format!("MTU {mtu} is too small for IPv6: at least {}", crate::model::ipv6::MIN_MTU),
+        )),
         Ok(mtu @ 68..=65535) => Ok(Some(mtu)),
-        _ => Err(unfit(spec, format!("MTU {text} is not between 68 and 65535"))),
+        _ => Err(invalid_option(spec, format!("MTU {text} is not between 68 and 65535"))),
     }
 }

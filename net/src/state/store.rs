@@ -109,7 +109,7 @@ impl NetworkStore {
     /// # Errors
     /// [`Error::NetworkNotFound`], [`Error::NetworkAmbiguous`].
     pub fn get(&self, name: &str) -> Result<NetworkDefinition> {
-        find(self.list()?, names::of_network(name))
+        find(self.list()?, names::canonical_network_name(name))
     }
 
     /// Makes a network.
@@ -123,10 +123,12 @@ impl NetworkStore {
         }
         let _lock = self.lock()?;
         let existing = self.with_predefined()?;
-        let definition = match names::of_network(&spec.name) {
+        let definition = match names::canonical_network_name(&spec.name) {
             // Users make it to choose its subnet.
-            names::GATEWAY_BRIDGE => define(&gateway_spec(spec), Some(names::GATEWAY_BRIDGE), &existing, &self.pools)?,
-            _ => define(spec, None, &existing, &self.pools)?,
+            names::GATEWAY_BRIDGE => {
+                build_definition(&gateway_spec(spec), Some(names::GATEWAY_BRIDGE), &existing, &self.pools)?
+            }
+            _ => build_definition(spec, None, &existing, &self.pools)?,
         };
         if definition.name == names::GATEWAY_BRIDGE && definition.ipv6_only {
             let reason = "overlay networks use it for outbound IPv4 traffic: leave out --ipv4=false".to_owned();
@@ -147,7 +149,7 @@ impl NetworkStore {
         let mut others = self.with_predefined()?;
         let before = find(others.clone(), &spec.name)?;
         others.retain(|network| network.id != before.id);
-        let defined = define(spec, Some(names::DEFAULT_BRIDGE), &others, &self.pools)?;
+        let defined = build_definition(spec, Some(names::DEFAULT_BRIDGE), &others, &self.pools)?;
         clear(&before)?;
         let definition = NetworkDefinition { id: before.id, ..defined };
         self.write(&definition)?;
@@ -164,13 +166,16 @@ impl NetworkStore {
         }
         let mut definition = match found {
             Some(found) => found,
-            None => {
-                define(&gateway_spec(&NetworkSpec::default()), Some(names::GATEWAY_BRIDGE), &existing, &self.pools)?
-            }
+            None => build_definition(
+                &gateway_spec(&NetworkSpec::default()),
+                Some(names::GATEWAY_BRIDGE),
+                &existing,
+                &self.pools,
+            )?,
         };
         if needs_ipv6 {
             let others: Vec<&NetworkDefinition> = existing.iter().collect();
-            definition.ipv6 = Some(ipv6(&Ipv6Pool::default(), names::GATEWAY_BRIDGE, &others)?);
+            definition.ipv6 = Some(resolve_ipv6(&Ipv6Pool::default(), names::GATEWAY_BRIDGE, &others)?);
         }
         self.write(&definition)?;
         Ok(definition)
@@ -191,9 +196,9 @@ impl NetworkStore {
             let definition = match driver.is_joined() {
                 true => {
                     let spec = NetworkSpec { name: name.to_owned(), driver, ..NetworkSpec::default() };
-                    define(&spec, Some(names::DEFAULT_BRIDGE), &all, &self.pools)?
+                    build_definition(&spec, Some(names::DEFAULT_BRIDGE), &all, &self.pools)?
                 }
-                false => blank(name, driver)?,
+                false => empty_definition(name, driver)?,
             };
             self.write(&definition)?;
             all.push(definition);
@@ -235,7 +240,7 @@ fn sorted(mut all: Vec<NetworkDefinition>) -> Vec<NetworkDefinition> {
 fn by_id_or_name<'a>(all: &'a [NetworkDefinition], name: &str) -> Option<&'a NetworkDefinition> {
     all.iter()
         .find(|network| network.id.as_str() == name)
-        .or_else(|| all.iter().find(|network| network.is_called(name)))
+        .or_else(|| all.iter().find(|network| network.matches_name_or_id(name)))
 }
 
 fn find(all: Vec<NetworkDefinition>, name: &str) -> Result<NetworkDefinition> {
@@ -253,9 +258,9 @@ fn find(all: Vec<NetworkDefinition>, name: &str) -> Result<NetworkDefinition> {
 }
 
 /// The link of the machine that a network's containers are on, if they are on one.
-fn parent(spec: &NetworkSpec) -> Result<Option<Parent>> {
+fn resolve_parent(spec: &NetworkSpec) -> Result<Option<Parent>> {
     let refused = |reason| Error::InvalidOption { network: spec.name.clone(), reason };
-    let parent = Parent::read(spec.driver, &spec.options).map_err(refused)?;
+    let parent = Parent::from_options(spec.driver, &spec.options).map_err(refused)?;
     if parent.is_some() && is_network_closed() {
         let reason = "a rootless user cannot use the host's interfaces: choose the driver bridge, or run skep as root";
         return Err(refused(reason.to_owned()));
@@ -264,7 +269,7 @@ fn parent(spec: &NetworkSpec) -> Result<Option<Parent>> {
 }
 
 /// A whole definition from a spec: subnet chosen or checked against the others, gateway, options.
-fn define(
+fn build_definition(
     spec: &NetworkSpec,
     bridge: Option<&str>,
     existing: &[NetworkDefinition],
@@ -278,24 +283,24 @@ fn define(
         return Err(Error::NetworkNameTaken { name: spec.name.clone() });
     }
     if spec.config_only {
-        return settings(spec);
+        return config_only_definition(spec);
     }
-    let spec = &with_settings(spec, existing)?;
+    let spec = &apply_config_from(spec, existing)?;
     let existing: Vec<&NetworkDefinition> = existing.iter().filter(|network| !network.config_only).collect();
-    options::check(spec)?;
-    let parent = parent(spec)?;
+    options::validate_options(spec)?;
+    let parent = resolve_parent(spec)?;
     let (vlan, parent_mtu) = match &parent {
-        Some(parent) => under(&parent.link, &spec.name, &existing)?,
+        Some(parent) => parent_vlan_and_mtu(&parent.link, &spec.name, &existing)?,
         None => (None, None),
     };
     let id = spec.swarm_id.clone().map_or_else(|| NetworkId::new(random_id()), Ok)?;
     let bridge = match (bridge, spec.options.get(options::BRIDGE_NAME)) {
         _ if parent.is_some() => None,
         (Some(fixed), _) => Some(fixed.to_owned()),
-        (None, Some(name)) => Some(options::own_bridge(name, &spec.name)?),
+        (None, Some(name)) => Some(options::validate_bridge_name(name, &spec.name)?),
         (None, None) => Some(names::bridge(&id)),
     };
-    let ipv4 = (!spec.ipv6_only).then(|| ipv4(spec, bridge.as_deref(), &existing, pools)).transpose()?;
+    let ipv4 = (!spec.ipv6_only).then(|| resolve_ipv4(spec, bridge.as_deref(), &existing, pools)).transpose()?;
     Ok(NetworkDefinition {
         version: 1,
         id,
@@ -306,7 +311,7 @@ fn define(
         gateway: ipv4.map(|(_, gateway)| gateway),
         ip_range: spec.ip_range,
         reserved: spec.reserved.clone(),
-        ipv6: spec.ipv6.as_ref().map(|pool| ipv6(pool, &spec.name, &existing)).transpose()?,
+        ipv6: spec.ipv6.as_ref().map(|pool| resolve_ipv6(pool, &spec.name, &existing)).transpose()?,
         ipv6_only: spec.ipv6_only,
         bridge,
         parent,
@@ -316,8 +321,8 @@ fn define(
         is_swarms: spec.swarm_id.is_some(),
         internal: spec.internal,
         attachable: spec.attachable,
-        icc: options::is_on(spec, options::ICC),
-        masquerade: options::is_on(spec, options::MASQUERADE),
+        icc: options::is_enabled(spec, options::ICC),
+        masquerade: options::is_enabled(spec, options::MASQUERADE),
         mtu: options::mtu(spec)?.or(parent_mtu),
         labels: spec.labels.clone(),
         options: spec.options.clone(),
@@ -325,7 +330,7 @@ fn define(
 }
 
 /// The IPv4 side of a network, chosen or checked against the others: its subnet and its gateway.
-fn ipv4(
+fn resolve_ipv4(
     spec: &NetworkSpec,
     bridge: Option<&str>,
     existing: &[&NetworkDefinition],
@@ -345,7 +350,7 @@ fn ipv4(
         return Err(Error::SubnetOverlaps { subnet: subnet.into(), other: format!("network {name} ({other})") });
     }
     if let Some(bridge) = bridge.filter(|_| spec.subnet.is_some() && !spec.moves_here) {
-        check_reached(&subnet, bridge)?;
+        check_route_conflicts(&subnet, bridge)?;
     }
     let gateway = match spec.gateway {
         Some(gateway) => gateway,
@@ -369,7 +374,7 @@ fn ipv4(
 }
 
 /// The IPv6 side of a network, chosen or checked against the others.
-fn ipv6(asked: &Ipv6Pool, network: &str, existing: &[&NetworkDefinition]) -> Result<Ipv6Pool> {
+fn resolve_ipv6(asked: &Ipv6Pool, network: &str, existing: &[&NetworkDefinition]) -> Result<Ipv6Pool> {
     let unfit = |reason: String| Error::InvalidSubnet { network: network.to_owned(), reason };
     if !sysctl::has_ipv6() {
         return Err(unfit("IPv6 is disabled in this host's kernel".to_owned()));
@@ -378,7 +383,7 @@ fn ipv6(asked: &Ipv6Pool, network: &str, existing: &[&NetworkDefinition]) -> Res
     let taken: Vec<Ipv6Net> = existing.iter().filter_map(|network| subnet_of(network)).collect();
     // Random, and made with the first network.
     let site = existing.iter().find(|network| network.is_predefined()).map_or("", |network| network.id.as_str());
-    let pool = asked.settle(site, &taken).map_err(unfit)?;
+    let pool = asked.with_defaults(site, &taken).map_err(unfit)?;
     let subnet = pool.subnet.unwrap_or_default();
     let other = existing.iter().find_map(|network| {
         let other = subnet_of(network).filter(|other| ipv6::overlap(&subnet, other))?;
@@ -388,7 +393,7 @@ fn ipv6(asked: &Ipv6Pool, network: &str, existing: &[&NetworkDefinition]) -> Res
 }
 
 /// What others are to be made from, as it was given.
-fn settings(spec: &NetworkSpec) -> Result<NetworkDefinition> {
+fn config_only_definition(spec: &NetworkSpec) -> Result<NetworkDefinition> {
     if spec.config_from.is_some() {
         let reason = "--config-only cannot be combined with --config-from".to_owned();
         return Err(Error::InvalidOption { network: spec.name.clone(), reason });
@@ -404,12 +409,12 @@ fn settings(spec: &NetworkSpec) -> Result<NetworkDefinition> {
         internal: spec.internal,
         labels: spec.labels.clone(),
         options: spec.options.clone(),
-        ..blank(&spec.name, NetworkDriver::Null)?
+        ..empty_definition(&spec.name, NetworkDriver::Null)?
     })
 }
 
 /// A spec with the settings that it takes from another network.
-fn with_settings(spec: &NetworkSpec, existing: &[NetworkDefinition]) -> Result<NetworkSpec> {
+fn apply_config_from(spec: &NetworkSpec, existing: &[NetworkDefinition]) -> Result<NetworkSpec> {
     let Some(source) = &spec.config_from else { return Ok(spec.clone()) };
     let unfit = |reason: String| Err(Error::InvalidOption { network: spec.name.clone(), reason });
     if spec.subnet.is_some() || spec.ipv6.is_some() || !spec.options.is_empty() || spec.internal {
@@ -442,13 +447,17 @@ fn with_settings(spec: &NetworkSpec, existing: &[NetworkDefinition]) -> Result<N
 
 /// Returns the VLAN that a network's parent is, if it exists only for networks, and the parent's MTU, which limits that
 /// of the containers' links.
-fn under(parent: &str, network: &str, existing: &[&NetworkDefinition]) -> Result<(Option<Vlan>, Option<u32>)> {
+fn parent_vlan_and_mtu(
+    parent: &str,
+    network: &str,
+    existing: &[&NetworkDefinition],
+) -> Result<(Option<Vlan>, Option<u32>)> {
     let is_parent = |network: &&&NetworkDefinition| network.parent.as_ref().is_some_and(|other| other.link == parent);
     let known = existing.iter().find(is_parent).and_then(|network| network.vlan.clone());
     if let Some(link) = crate::kernel::host_links::host_link(parent)? {
         return Ok((known, Some(link.mtu)));
     }
-    if let Some(vlan) = known.or_else(|| Vlan::named(parent))
+    if let Some(vlan) = known.or_else(|| Vlan::parse_name(parent))
         && let Some(link) = crate::kernel::host_links::host_link(&vlan.link)?
     {
         return Ok((Some(vlan), Some(link.mtu)));
@@ -458,7 +467,7 @@ fn under(parent: &str, network: &str, existing: &[&NetworkDefinition]) -> Result
 }
 
 fn free_subnet(existing: &[&NetworkDefinition], bridge: Option<&str>, pools: &[Pool]) -> Result<Ipv4Net> {
-    let routes = reached(bridge)?;
+    let routes = other_host_routes(bridge)?;
     let free = |pool: &Pool, heeds_all: bool| {
         let ours = existing.iter().filter_map(|network| network.subnet);
         let heeded = routes.iter().filter(|it| heeds_all || it.is_near || !pool.is_finer_than(&it.destination));
@@ -471,7 +480,7 @@ fn free_subnet(existing: &[&NetworkDefinition], bridge: Option<&str>, pools: &[P
 
 /// The host's routes and addresses. Routes of `bridge` itself do not conflict: a bridge outlives the loss of its
 /// definition. Two /1 routes count as a default route, as VPNs set them.
-fn reached(bridge: Option<&str>) -> Result<Vec<HostRoute>> {
+fn other_host_routes(bridge: Option<&str>) -> Result<Vec<HostRoute>> {
     let mut routes = crate::kernel::host_links::host_routes()?;
     routes.retain(|route| bridge != Some(route.device.as_str()) && route.destination.prefix_len() > 1);
     Ok(routes)
@@ -479,11 +488,11 @@ fn reached(bridge: Option<&str>) -> Result<Vec<HostRoute>> {
 
 /// Rejects a subnet whose bridge would shadow a route of the host. Part of a remote range may be free: a VPN often
 /// routes a whole private range.
-fn check_reached(subnet: &Ipv4Net, bridge: &str) -> Result<()> {
+fn check_route_conflicts(subnet: &Ipv4Net, bridge: &str) -> Result<()> {
     let is_lost = |route: &HostRoute| {
         subnet.contains(&route.destination) || route.is_near && ipam::overlap(subnet, &route.destination)
     };
-    match reached(Some(bridge))?.into_iter().find(is_lost) {
+    match other_host_routes(Some(bridge))?.into_iter().find(is_lost) {
         None => Ok(()),
         Some(HostRoute { destination, device, .. }) => {
             let other = format!("{destination}, which this machine has at {device}");
@@ -492,7 +501,7 @@ fn check_reached(subnet: &Ipv4Net, bridge: &str) -> Result<()> {
     }
 }
 
-fn blank(name: &str, driver: NetworkDriver) -> Result<NetworkDefinition> {
+fn empty_definition(name: &str, driver: NetworkDriver) -> Result<NetworkDefinition> {
     Ok(NetworkDefinition {
         version: 1,
         id: NetworkId::new(random_id())?,

@@ -106,7 +106,7 @@ fn with_services(nodes: &[Node; 2], node: &Node, services: u16) -> NodeIntent {
 /// A task of the last of so many services.
 fn last_task(wanted: &NodeIntent, services: u16) -> OverlayEndpoint {
     let id = ServiceId::new(format!("s{}", services - 1)).unwrap();
-    let tasks = wanted.endpoints.on(&network(APP)).filter(|it| it.service.as_ref() == Some(&id));
+    let tasks = wanted.endpoints.on_network(&network(APP)).filter(|it| it.service.as_ref() == Some(&id));
     OverlayEndpoint::clone(tasks.last().unwrap())
 }
 
@@ -321,7 +321,7 @@ fn a_node_that_leaves_leads_the_clients_of_the_mesh_to_others() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let servers = super::serve(&tasks);
-        nodes[0].run(Net::pass_over_own_tasks);
+        nodes[0].run(Net::drain_local_tasks);
         let answers = super::spread(4, || ask_patiently(None, nodes[0].address, 8080));
         assert_eq!(answers, [("web2".to_owned(), 4)].into());
         drop(servers);
@@ -468,7 +468,8 @@ fn an_address_is_lent_to_whom_the_node_was_told_of() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         apply(&nodes, &TASKS);
-        let is_lent = |node: &Node, last, name| node.run(|net| net.is_lent(&network(APP), app(last), name)).unwrap();
+        let is_lent =
+            |node: &Node, last, name| node.run(|net| net.is_address_leased(&network(APP), app(last), name)).unwrap();
         assert!(is_lent(&nodes[1], 10, "cli"));
         assert!(!is_lent(&nodes[1], 10, "next"), "it is still that of who had it before");
         assert!(!is_lent(&nodes[0], 10, "cli"), "on another node");

@@ -12,14 +12,14 @@ fn where_only_pings_come_through_the_kernel_makes_the_checksums() {
         let [one, two] = &nodes;
         let wanted = intent(&nodes, one, &TASKS);
         let _report = one.run(|net| net.apply_node(&wanted)).unwrap();
-        assert!(!one.run(Net::try_checksums).unwrap(), "the other node is not there yet");
+        assert!(!one.run(Net::probe_and_fix_checksums).unwrap(), "the other node is not there yet");
         apply(&nodes, &TASKS);
         let marker = one.net.paths().root.join("networks/.checksums");
-        assert!(one.run(Net::try_checksums).unwrap() && !marker.exists());
+        assert!(one.run(Net::probe_and_fix_checksums).unwrap() && !marker.exists());
         let deaf = "add table ip deaf; add chain ip deaf guard { type filter hook input priority 0; }; \
                     add rule ip deaf guard ip protocol udp drop";
         inside(&two.net.paths().namespace("ingress_sbox"), "nft", &[deaf]);
-        assert!(one.run(Net::try_checksums).unwrap() && marker.exists());
+        assert!(one.run(Net::probe_and_fix_checksums).unwrap() && marker.exists());
         leave_quietly(&nodes);
     });
 }

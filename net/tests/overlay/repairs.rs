@@ -259,13 +259,13 @@ fn a_node_that_halts_gives_a_stuck_lock_up_before_others_do() {
             while FileLock::attempt(&locks.join(".waiting")).unwrap().is_some() && !earlier.is_finished() {
                 std::thread::yield_now();
             }
-            node.run(Net::pass_over_own_tasks);
+            node.run(Net::drain_local_tasks);
             drop(stuck);
             let outcome = earlier.join().unwrap();
             assert!(matches!(outcome, Err(Error::SandboxNotFound { .. })), "he has had no turn: {outcome:?}");
         });
         assert!(!has_changed());
-        node.run(Net::pass_over_own_tasks);
+        node.run(Net::drain_local_tasks);
         assert!(has_changed());
     });
 }

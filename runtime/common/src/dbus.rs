@@ -12,7 +12,7 @@ use nix::unistd::geteuid;
 const BUS: &str = "/run/dbus/system_bus_socket";
 
 /// Longer replies are rejected.
-const ANSWER_LEN_MAX: usize = 1 << 20;
+const REPLY_LEN_MAX: usize = 1 << 20;
 
 /// Kinds of messages.
 const CALL: u8 = 1;
@@ -204,11 +204,11 @@ impl Bus {
     /// # Errors
     /// Nothing listens on the socket, or the peer rejects this user.
     pub fn connect_to(socket: &Path, user: u32, patience: Duration) -> io::Result<Self> {
-        Self::greet(UnixStream::connect(socket)?, user, patience)
+        Self::authenticate(UnixStream::connect(socket)?, user, patience)
     }
 
     /// Authenticates with `AUTH EXTERNAL`; the kernel vouches for the uid.
-    fn greet(mut stream: UnixStream, user: u32, patience: Duration) -> io::Result<Self> {
+    fn authenticate(mut stream: UnixStream, user: u32, patience: Duration) -> io::Result<Self> {
         stream.set_read_timeout(Some(patience))?;
         let user: String = user.to_string().bytes().map(|digit| format!("{digit:02x}")).collect();
         // All at once, so that it has been read when the answer comes: systemd overlooks a short call that it reads with BEGIN.
@@ -231,13 +231,13 @@ impl Bus {
     /// The answer is no, or none comes.
     pub fn call(&mut self, object: &Object, method: &str, signature: &str, body: Text) -> Result<(), Failure> {
         self.serial += 1;
-        self.stream.write_all(&message(self.serial, object, method, signature, body))?;
+        self.stream.write_all(&encode_call(self.serial, object, method, signature, body))?;
         loop {
             let mut head = [0; 16];
             self.stream.read_exact(&mut head)?;
             let number = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]) as usize;
             let (body_length, fields_length) = (number(4), number(12));
-            if head[0] != b'l' || body_length.max(fields_length) > ANSWER_LEN_MAX {
+            if head[0] != b'l' || body_length.max(fields_length) > REPLY_LEN_MAX {
                 return Err(io::Error::from(io::ErrorKind::InvalidData).into());
             }
             let mut rest = vec![0; fields_length.next_multiple_of(8) + body_length];
@@ -245,7 +245,7 @@ impl Bus {
             let (fields, body) = rest.split_at(fields_length.next_multiple_of(8));
             match head[1] {
                 RETURN => return Ok(()),
-                ERROR => return Err(refusal(fields, body)),
+                ERROR => return Err(parse_error_reply(fields, body)),
                 // Ignore broadcast signals.
                 _ => {}
             }
@@ -254,13 +254,13 @@ impl Bus {
 }
 
 /// An error says in words what is wrong, as a rule.
-fn refusal(head: &[u8], body: &[u8]) -> Failure {
+fn parse_error_reply(head: &[u8], body: &[u8]) -> Failure {
     let message = body.get(4..).unwrap_or_default();
     let message = String::from_utf8_lossy(message).trim_end_matches('\0').to_owned();
     Failure::Refused { head: String::from_utf8_lossy(head).into_owned(), message }
 }
 
-fn message(serial: u32, object: &Object, method: &str, signature: &str, body: Text) -> Vec<u8> {
+fn encode_call(serial: u32, object: &Object, method: &str, signature: &str, body: Text) -> Vec<u8> {
     const VERSION: u8 = 1;
     let mut message = Text(vec![b'l', CALL, 0, VERSION]);
     message.number(length(body.0.len()));
@@ -312,7 +312,7 @@ mod tests {
             \0\0\0\0\x0d\0\0\0/dev/char/1:3\0\0\0\x03\0\0\0rwm\0\0\0\0\0\x09\0\0\0MemoryMax\0\x01t\0\0\0\0\0\0\0\
             \0\xff\xff\xff\xff\xff\xff\xff\xff\0\0\0\0\0\0\0\0";
         assert_eq!(body.0, expected);
-        let hello = message(1, &DAEMON, "Hello", "", Text::default());
+        let hello = encode_call(1, &DAEMON, "Hello", "", Text::default());
         let expected: &[u8] =
             b"l\x01\0\x01\0\0\0\0\x01\0\0\0m\0\0\0\x01\x01o\0\x15\0\0\0/org/freedesktop/DBus\0\0\0\x03\x01s\0\x05\
             \0\0\0Hello\0\0\0\x02\x01s\0\x14\0\0\0org.freedesktop.DBus\0\0\0\0\x06\x01s\0\x14\0\0\0org.freedeskt\

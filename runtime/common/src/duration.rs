@@ -16,8 +16,14 @@ pub fn nanoseconds(duration: Duration) -> i64 {
 }
 
 /// Converts nanoseconds to a duration; `None` unless positive.
-pub fn given(nanoseconds: i64) -> Option<Duration> {
+pub fn positive_duration(nanoseconds: i64) -> Option<Duration> {
     (nanoseconds > 0).then(|| Duration::from_nanos(nanoseconds.unsigned_abs()))
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `positive_duration`")]
+pub fn given(nanoseconds: i64) -> Option<Duration> {
+    positive_duration(nanoseconds)
 }
 
 /// Why a text is no duration. In Go's words.
@@ -170,8 +176,8 @@ mod tests {
     fn nanoseconds_stay_in_their_bounds() {
         assert_eq!(nanoseconds(Duration::from_millis(2)), 2_000_000);
         assert_eq!(nanoseconds(Duration::MAX), i64::MAX);
-        assert_eq!(given(2_000_000), Some(Duration::from_millis(2)));
-        assert_eq!([given(0), given(-1)], [None; 2]);
+        assert_eq!(positive_duration(2_000_000), Some(Duration::from_millis(2)));
+        assert_eq!([positive_duration(0), positive_duration(-1)], [None; 2]);
     }
 
     proptest! {

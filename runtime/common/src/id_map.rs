@@ -7,7 +7,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 /// The number of the machine's own user namespace: `PROC_USER_INIT_INO` of linux/proc_ns.h.
-const MACHINES_OWN: u64 = 0xEFFF_FFFD;
+const INIT_USER_NS_INODE: u64 = 0xEFFF_FFFD;
 
 /// Ids that a process knows, from proc_pid_uid_map(5).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -24,18 +24,18 @@ struct Range {
 impl IdMap {
     /// Of this process' users.
     pub fn of_users() -> Self {
-        Self::of("/proc/self/uid_map")
+        Self::read_map("/proc/self/uid_map")
     }
 
     /// Of this process' groups.
     pub fn of_groups() -> Self {
-        Self::of("/proc/self/gid_map")
+        Self::read_map("/proc/self/gid_map")
     }
 
     /// It is asked for many times while a container starts, and hardly ever has to be read.
-    fn of(map: &str) -> Self {
+    fn read_map(map: &str) -> Self {
         match fs::metadata("/proc/self/ns/user") {
-            Ok(namespace) if namespace.ino() == MACHINES_OWN => {
+            Ok(namespace) if namespace.ino() == INIT_USER_NS_INODE => {
                 Self(vec![Range { inside: 0, outside: 0, count: u32::MAX }])
             }
             _ => Self::parse(&fs::read_to_string(map).unwrap_or_default()),

@@ -146,11 +146,11 @@ pub fn capabilities(names: &[String]) -> Vec<String> {
 
 /// The order of names in docker's lists, where numbers count: `node2` comes before `node10`.
 pub fn natural_order(a: &str, b: &str) -> Ordering {
-    runs(a).cmp(runs(b)).then_with(|| a.cmp(b))
+    natural_sort_keys(a).cmp(natural_sort_keys(b)).then_with(|| a.cmp(b))
 }
 
 /// The numbers of a name and the words between them, each behind its rank: shorter numbers first, words last.
-fn runs(name: &str) -> impl Iterator<Item = (usize, &[u8])> {
+fn natural_sort_keys(name: &str) -> impl Iterator<Item = (usize, &[u8])> {
     name.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()).map(|run| {
         let (_, rest) = run.split_at(run.iter().take_while(|byte| **byte == b'0').count());
         (if run.iter().all(u8::is_ascii_digit) { rest.len() } else { usize::MAX }, rest)

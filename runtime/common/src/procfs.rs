@@ -92,10 +92,10 @@ pub fn start_ticks(pid: i32) -> Option<u64> {
 
 /// Bytes of memory that this machine has; 0 where the kernel does not tell.
 pub fn memory_total_bytes() -> u64 {
-    memory_total(&fs::read_to_string("/proc/meminfo").unwrap_or_default())
+    parse_memory_total(&fs::read_to_string("/proc/meminfo").unwrap_or_default())
 }
 
-fn memory_total(text: &str) -> u64 {
+fn parse_memory_total(text: &str) -> u64 {
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
     let kibibytes = line.and_then(|line| line.split_ascii_whitespace().next()?.parse::<u64>().ok());
     kibibytes.unwrap_or(0).saturating_mul(1024)
@@ -109,10 +109,10 @@ pub fn processor_count() -> usize {
 
 /// The one-minute load average per CPU, in quarters.
 pub fn busy_quarters() -> u32 {
-    quarters(&fs::read_to_string("/proc/loadavg").unwrap_or_default(), processor_count())
+    parse_load_quarters(&fs::read_to_string("/proc/loadavg").unwrap_or_default(), processor_count())
 }
 
-fn quarters(text: &str, processors: usize) -> u32 {
+fn parse_load_quarters(text: &str, processors: usize) -> u32 {
     // It has two digits after the point.
     let hundredths = text.split_ascii_whitespace().next().and_then(|load| load.replace('.', "").parse::<usize>().ok());
     u32::try_from(hundredths.unwrap_or(0) / (25 * processors)).unwrap_or(u32::MAX)
@@ -120,10 +120,10 @@ fn quarters(text: &str, processors: usize) -> u32 {
 
 /// How long the processors of this machine have been on, busy or not, in nanoseconds: each of them counts.
 pub fn processor_nanoseconds() -> u64 {
-    processor_time(&fs::read_to_string("/proc/stat").unwrap_or_default())
+    parse_cpu_time(&fs::read_to_string("/proc/stat").unwrap_or_default())
 }
 
-fn processor_time(text: &str) -> u64 {
+fn parse_cpu_time(text: &str) -> u64 {
     let counters = text.lines().find_map(|line| line.strip_prefix("cpu ")).unwrap_or_default();
     // Those of virtual machines are part of the ones before.
     let ticks = counters.split_ascii_whitespace().take(7).filter_map(|ticks| ticks.parse::<u64>().ok());
@@ -205,12 +205,19 @@ mod tests {
 
     #[test]
     fn the_machine_is_told() {
-        assert_eq!(memory_total("MemFree: 1 kB\nMemTotal:       16384 kB\n"), 16 << 20);
-        assert_eq!(memory_total(""), 0);
+        assert_eq!(parse_memory_total("MemFree: 1 kB\nMemTotal:       16384 kB\n"), 16 << 20);
+        assert_eq!(parse_memory_total(""), 0);
         assert!(memory_total_bytes() > 0);
         assert!(processor_count() >= 1);
-        assert_eq!((quarters("1.07 0.50 0.1 1/9 9", 2), quarters("0.49 0", 2), quarters("", 2)), (2, 0, 0));
-        assert_eq!(processor_time("cpu  1 2 3 4 5 6 7 100 100 0\ncpu0 9 9\n"), 280_000_000);
+        assert_eq!(
+            (
+                parse_load_quarters("1.07 0.50 0.1 1/9 9", 2),
+                parse_load_quarters("0.49 0", 2),
+                parse_load_quarters("", 2)
+            ),
+            (2, 0, 0)
+        );
+        assert_eq!(parse_cpu_time("cpu  1 2 3 4 5 6 7 100 100 0\ncpu0 9 9\n"), 280_000_000);
         assert!(boot_seconds() > 0);
         assert_eq!(boot_id().len(), 36);
     }

@@ -32,7 +32,7 @@ struct Socket {
 
 impl Socket {
     /// Whether a client may still be waiting for data, including on a half-closed connection.
-    fn is_under_way(&self) -> bool {
+    fn is_active(&self) -> bool {
         match self.state {
             SYN_RECEIVED | ESTABLISHED | CLOSE_WAIT => true,
             FIN_WAIT_1 | LAST_ACK | CLOSING => self.unsent > 1,
@@ -83,7 +83,7 @@ pub fn has_sctp() -> bool {
 }
 
 /// How many connections of both families others have ever made, from /proc/net/snmp (`tcpPassiveOpens` of RFC 4022).
-fn accepted(counters: &str) -> Option<u64> {
+fn passive_opens(counters: &str) -> Option<u64> {
     let mut lines = counters.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_ascii_whitespace);
     let (_, count) = lines.next()?.zip(lines.next()?).find(|(name, _)| *name == "PassiveOpens")?;
     count.parse().ok()
@@ -93,18 +93,18 @@ fn accepted(counters: &str) -> Option<u64> {
 pub fn served_connections(pid: i32) -> usize {
     let read = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}")).unwrap_or_default();
     let sctp = [("sctp/eps", LISTENING), ("sctp/assocs", ESTABLISHED)].map(|(name, of)| parse_sctp(&read(name), of));
-    let associations = served(&sctp.concat());
+    let associations = count_served(&sctp.concat());
     // For its list the kernel goes through one table for all namespaces, ten milliseconds where that is empty.
-    if accepted(&read("snmp")) == Some(0) {
+    if passive_opens(&read("snmp")) == Some(0) {
         return associations;
     }
-    associations + served(&["tcp", "tcp6"].map(|name| parse(&read(name)).collect::<Vec<_>>()).concat())
+    associations + count_served(&["tcp", "tcp6"].map(|name| parse(&read(name)).collect::<Vec<_>>()).concat())
 }
 
-fn served(all: &[Socket]) -> usize {
+fn count_served(all: &[Socket]) -> usize {
     let listening: BTreeSet<u16> =
         all.iter().filter(|socket| socket.state == LISTENING).map(|socket| socket.port).collect();
-    let is_served = |socket: &&Socket| socket.is_under_way() && !socket.on_loopback && listening.contains(&socket.port);
+    let is_served = |socket: &&Socket| socket.is_active() && !socket.on_loopback && listening.contains(&socket.port);
     all.iter().filter(is_served).count()
 }
 
@@ -162,7 +162,7 @@ mod tests {
         assert!(is_listened_on(datagrams.local_addr().unwrap().port(), PortProtocol::Udp, false));
         let _client = TcpStream::connect(("127.0.0.1", port)).unwrap();
         let _accepted = listener.accept().unwrap();
-        assert!(accepted(&fs::read_to_string("/proc/self/net/snmp").unwrap()).unwrap() >= 1);
+        assert!(passive_opens(&fs::read_to_string("/proc/self/net/snmp").unwrap()).unwrap() >= 1);
         assert_eq!(served_connections(std::process::id().cast_signed()), 0);
     }
 
@@ -183,7 +183,7 @@ mod tests {
             [("01", 0, 1), ("08", 0, 1), ("04", 0x5000, 1), ("04", 1, 0), ("05", 0, 0), ("06", 0, 0)]
         {
             let text = format!("sl\n{listener}\n1: 020012AC:0050 010200C0:D431 {state} {unsent:08X}:00000000\n");
-            assert_eq!(served(&parse(&text).collect::<Vec<_>>()), count, "{state}, {unsent}");
+            assert_eq!(count_served(&parse(&text).collect::<Vec<_>>()), count, "{state}, {unsent}");
         }
     }
 }

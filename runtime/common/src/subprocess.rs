@@ -5,13 +5,13 @@ use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
 /// How often the child is polled.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How a program ended; `None` where it was killed because its time was over.
 ///
 /// # Errors
 /// It cannot be waited for, or not be killed.
-pub fn end_within(child: &mut Child, limit: Duration) -> io::Result<Option<ExitStatus>> {
+pub fn wait_or_kill(child: &mut Child, limit: Duration) -> io::Result<Option<ExitStatus>> {
     // A time that no clock reaches is no limit.
     let end = Instant::now().checked_add(limit);
     loop {
@@ -23,6 +23,12 @@ pub fn end_within(child: &mut Child, limit: Duration) -> io::Result<Option<ExitS
             child.wait()?;
             return Ok(None);
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `wait_or_kill`")]
+pub fn end_within(child: &mut Child, limit: Duration) -> io::Result<Option<ExitStatus>> {
+    wait_or_kill(child, limit)
 }

@@ -14,13 +14,13 @@ const SIZE_MAX: u64 = 4 << 20;
 /// The devices of this machine that have a name of the Container Device Interface.
 #[derive(Debug, Default)]
 pub struct Devices {
-    found: BTreeMap<String, Found>,
+    found: BTreeMap<String, DeviceEntry>,
     problems: Vec<String>,
 }
 
 /// What there is of a name.
 #[derive(Debug)]
-struct Found {
+struct DeviceEntry {
     spec: Arc<Spec>,
     /// Which of the file's devices it is.
     index: usize,
@@ -65,7 +65,7 @@ impl Devices {
         let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_spec).collect();
         paths.sort();
         for path in paths {
-            match read(&path) {
+            match read_spec(&path) {
                 Ok(spec) => self.add(directory, &path, spec),
                 Err(problem) => self.problems.push(format!("{}: {problem}", path.display())),
             }
@@ -84,7 +84,8 @@ impl Devices {
                 // Already defined in a directory of higher priority.
                 Some(_) => {}
                 None => {
-                    let found = Found { spec: Arc::clone(&spec), index, path: path.to_owned(), is_disputed: false };
+                    let found =
+                        DeviceEntry { spec: Arc::clone(&spec), index, path: path.to_owned(), is_disputed: false };
                     self.found.insert(name, found);
                 }
             }
@@ -92,7 +93,7 @@ impl Devices {
     }
 }
 
-fn read(path: &Path) -> Result<Spec, String> {
+fn read_spec(path: &Path) -> Result<Spec, String> {
     let said = |error: std::io::Error| error.to_string();
     let status = fs::metadata(path).map_err(said)?;
     if !status.is_file() {

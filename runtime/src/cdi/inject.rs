@@ -11,7 +11,7 @@ use crate::error_chain::DisplayChain;
 use crate::kernel::{Device, DeviceNode, Hook, HookStage, KernelConfig, Mount, MountKind, Propagation, device_node};
 
 /// How many unusable spec files are reported when a device is not found.
-const PROBLEMS_TOLD: usize = 3;
+const MAX_REPORTED_PROBLEMS: usize = 3;
 
 /// Gives a container the devices that are asked for.
 ///
@@ -25,7 +25,7 @@ pub(crate) fn inject(container: &mut KernelConfig, requests: &[DeviceRequest], d
     }
     let missing: Vec<&str> = names.iter().filter(|name| devices.get(name).is_none()).map(String::as_str).collect();
     if !missing.is_empty() {
-        let problems = devices.problems().iter().take(PROBLEMS_TOLD).map(|problem| format!("; {problem}"));
+        let problems = devices.problems().iter().take(MAX_REPORTED_PROBLEMS).map(|problem| format!("; {problem}"));
         let problems: String = problems.collect();
         return Err(failed(format!("unresolvable CDI devices {}{problems}", missing.join(", "))));
     }
@@ -35,14 +35,14 @@ pub(crate) fn inject(container: &mut KernelConfig, requests: &[DeviceRequest], d
         let of_name = |problem: String| failed(format!("{name}: {problem}"));
         if !files.iter().any(|file| Arc::ptr_eq(file, spec)) {
             files.push(spec);
-            add(container, &spec.container_edits).map_err(of_name)?;
+            apply_edits(container, &spec.container_edits).map_err(of_name)?;
         }
-        add(container, &device.container_edits).map_err(of_name)?;
+        apply_edits(container, &device.container_edits).map_err(of_name)?;
     }
     Ok(())
 }
 
-fn add(container: &mut KernelConfig, edits: &Edits) -> Result<(), String> {
+fn apply_edits(container: &mut KernelConfig, edits: &Edits) -> Result<(), String> {
     for (what, asked) in [("intelRdt", edits.intel_rdt.is_some()), ("netDevices", !edits.net_devices.is_empty())] {
         if asked {
             return Err(format!("it needs {what}, which is not supported"));
@@ -57,24 +57,24 @@ fn add(container: &mut KernelConfig, edits: &Edits) -> Result<(), String> {
     let groups = edits.additional_gids.iter().filter(|gid| **gid != 0);
     process.user.additional_groups.extend(groups.map(ToString::to_string));
     for wanted in &edits.device_nodes {
-        let node = node(wanted)?;
+        let node = to_device_node(wanted)?;
         container.devices.retain(|other| other.target != node.target);
         container.device_nodes.retain(|other| other.target != node.target);
         container.device_nodes.push(node);
     }
     for wanted in &edits.mounts {
-        let mount = mount(wanted)?;
+        let mount = to_mount(wanted)?;
         container.mounts.retain(|other| other.target != mount.target);
         container.mounts.push(mount);
     }
     for wanted in &edits.hooks {
-        container.hooks.push(hook(wanted)?);
+        container.hooks.push(to_hook(wanted)?);
     }
     Ok(())
 }
 
 /// Fields that the spec omits are taken from the host's device node.
-fn node(wanted: &spec::DeviceNode) -> Result<DeviceNode, String> {
+fn to_device_node(wanted: &spec::DeviceNode) -> Result<DeviceNode, String> {
     let source = wanted.host_path.clone().unwrap_or_else(|| PathBuf::from(&wanted.path));
     let kind = match wanted.kind.as_str() {
         "" => None,
@@ -112,7 +112,7 @@ fn node(wanted: &spec::DeviceNode) -> Result<DeviceNode, String> {
     })
 }
 
-fn mount(wanted: &spec::Mount) -> Result<Mount, String> {
+fn to_mount(wanted: &spec::Mount) -> Result<Mount, String> {
     let mut options: BTreeSet<&str> = BTreeSet::new();
     let mut propagation = Propagation::default();
     for option in &wanted.options {
@@ -151,7 +151,7 @@ fn mount(wanted: &spec::Mount) -> Result<Mount, String> {
     Ok(Mount { target: wanted.container_path.clone(), read_only: has("ro"), kind })
 }
 
-fn hook(wanted: &spec::Hook) -> Result<Hook, String> {
+fn to_hook(wanted: &spec::Hook) -> Result<Hook, String> {
     let stage = match wanted.hook_name.as_str() {
         "prestart" => HookStage::Prestart,
         "createRuntime" => HookStage::CreateRuntime,

@@ -50,7 +50,7 @@ impl DeviceRequest {
                 return invalid(&format!("invalid CDI device name {id:?}: use vendor.com/class=name"));
             }
         } else if !self.is_for_gpus() {
-            return Err(self.impossible(""));
+            return Err(self.driver_selection_error(""));
         }
         if !self.options.is_empty() {
             return invalid("unexpected options in CDI device request");
@@ -82,7 +82,7 @@ impl DeviceRequest {
         let full = |id: String| match (id.contains('='), kind) {
             (true, _) => Ok(id),
             (false, Some(kind)) => Ok(format!("{kind}={id}")),
-            (false, None) => Err(self.impossible(": no CDI spec file defines a GPU")),
+            (false, None) => Err(self.driver_selection_error(": no CDI spec file defines a GPU")),
         };
         ids.into_iter().map(full).collect()
     }
@@ -95,7 +95,7 @@ impl DeviceRequest {
         }
     }
 
-    fn impossible(&self, why: &str) -> Error {
+    fn driver_selection_error(&self, why: &str) -> Error {
         let lists: Vec<String> = self.capabilities.iter().map(|words| format!("[{}]", words.join(" "))).collect();
         let (driver, lists) = (&self.driver, lists.join(" "));
         Error::InvalidConfig(format!("could not select device driver {driver:?} with capabilities: [{lists}]{why}"))

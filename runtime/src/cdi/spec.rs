@@ -24,7 +24,7 @@ pub(super) struct Spec {
     annotations: BTreeMap<String, String>,
     pub(super) devices: Vec<Device>,
     /// What every one of its devices needs.
-    #[serde(default, deserialize_with = "or_nothing")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub(super) container_edits: Edits,
 }
 
@@ -32,11 +32,11 @@ pub(super) struct Spec {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct Device {
-    #[serde(deserialize_with = "word")]
+    #[serde(deserialize_with = "string_or_number")]
     pub(super) name: String,
     #[serde(default)]
     annotations: BTreeMap<String, String>,
-    #[serde(default, deserialize_with = "or_nothing")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub(super) container_edits: Edits,
 }
 
@@ -99,7 +99,7 @@ pub(super) struct Hook {
 }
 
 /// In YAML, what looks like a number is one unless it is quoted.
-fn word<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+fn string_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
     enum Word {
@@ -113,7 +113,7 @@ fn word<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> 
 }
 
 /// Treats null as the default value.
-fn or_nothing<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Edits, D::Error> {
+fn null_as_default<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Edits, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 

@@ -55,7 +55,7 @@ pub(super) fn compare(
 ) -> io::Result<()> {
     let (upper, image) = (Rc::new(File::open(upper)?), File::open(image)?);
     let opaque = overlay::opaque_attribute();
-    Comparison { tell, silent: Vec::new(), opaque }.directory(&upper, Some(&image), Path::new(""), false)
+    Comparison { tell, silent: Vec::new(), opaque }.compare_directory(&upper, Some(&image), Path::new(""), false)
 }
 
 struct Comparison<'a> {
@@ -67,7 +67,7 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    fn changed(&mut self, kind: ChangeKind, parent: &File, own: &CStr, path: &Path) -> io::Result<()> {
+    fn report_change(&mut self, kind: ChangeKind, parent: &File, own: &CStr, path: &Path) -> io::Result<()> {
         for (parent, own, path) in self.silent.drain(..) {
             let parent = parent.as_fd();
             (self.tell)(&Change { kind: ChangeKind::Modified, path: &path, parent, own: &own })?;
@@ -76,7 +76,13 @@ impl Comparison<'_> {
     }
 
     /// Of an image's directory that is `hidden` nothing shows through, and of one below it neither: only the topmost is marked.
-    fn directory(&mut self, upper: &Rc<File>, image: Option<&File>, path: &Path, hidden: bool) -> io::Result<()> {
+    fn compare_directory(
+        &mut self,
+        upper: &Rc<File>,
+        image: Option<&File>,
+        path: &Path,
+        hidden: bool,
+    ) -> io::Result<()> {
         let mut names = names_in(upper.as_fd())?;
         let hidden = hidden || upper.get_xattr(self.opaque).is_ok_and(|value| value.as_deref() == Some(b"y"));
         if let Some(image) = image.filter(|_| hidden) {
@@ -86,7 +92,7 @@ impl Comparison<'_> {
             names.sort();
         }
         for own in names {
-            match self.entry(upper, image, &own, &path.join(OsStr::from_bytes(own.to_bytes())), hidden) {
+            match self.compare_entry(upper, image, &own, &path.join(OsStr::from_bytes(own.to_bytes())), hidden) {
                 // It went while it was looked at.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 told => told?,
@@ -95,7 +101,7 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    fn entry(
+    fn compare_entry(
         &mut self,
         upper: &Rc<File>,
         image: Option<&File>,
@@ -107,27 +113,31 @@ impl Comparison<'_> {
         if path.components().count() > LEVELS_MAX {
             return Err(too_deep());
         }
-        let before = image.and_then(|image| status(image.as_fd(), own).ok()).filter(|status| !is_whiteout(status));
-        let now = match status(upper.as_fd(), own) {
+        let before = image.and_then(|image| lstat_at(image.as_fd(), own).ok()).filter(|status| !is_whiteout(status));
+        let now = match lstat_at(upper.as_fd(), own) {
             Ok(status) => Some(status).filter(|status| !is_whiteout(status)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
         let Some(now) = now else {
             return match before {
-                Some(_) => self.changed(ChangeKind::Deleted, upper, own, path),
+                Some(_) => self.report_change(ChangeKind::Deleted, upper, own, path),
                 None => Ok(()),
             };
         };
         let said = match (&before, image) {
-            (Some(before), Some(image)) if is_same(before, &now) && has_same_content(image, upper, own, &now)? => false,
+            (Some(before), Some(image))
+                if has_same_metadata(before, &now) && has_same_content(image, upper, own, &now)? =>
+            {
+                false
+            }
             (Some(_), _) => {
-                self.changed(ChangeKind::Modified, upper, own, path)?;
+                self.report_change(ChangeKind::Modified, upper, own, path)?;
                 true
             }
-            (None, _) if is_scaffolding(upper.as_fd(), own, path, &now)? => return Ok(()),
+            (None, _) if is_mount_placeholder(upper.as_fd(), own, path, &now)? => return Ok(()),
             (None, _) => {
-                self.changed(ChangeKind::Added, upper, own, path)?;
+                self.report_change(ChangeKind::Added, upper, own, path)?;
                 true
             }
         };
@@ -141,13 +151,13 @@ impl Comparison<'_> {
         if !said {
             self.silent.push((Rc::clone(upper), own.to_owned(), path.to_owned()));
         }
-        self.directory(&below, image.as_ref(), path, hidden)?;
+        self.compare_directory(&below, image.as_ref(), path, hidden)?;
         self.silent.truncate(waiting);
         Ok(())
     }
 }
 
-fn status(directory: BorrowedFd<'_>, own: &CStr) -> io::Result<FileStat> {
+fn lstat_at(directory: BorrowedFd<'_>, own: &CStr) -> io::Result<FileStat> {
     Ok(fstatat(directory, own, AtFlags::AT_SYMLINK_NOFOLLOW)?)
 }
 
@@ -157,7 +167,7 @@ fn is_whiteout(status: &FileStat) -> bool {
 }
 
 /// Whether nothing about two files differs that costs little to look at.
-fn is_same(before: &FileStat, now: &FileStat) -> bool {
+fn has_same_metadata(before: &FileStat, now: &FileStat) -> bool {
     let common = |status: &FileStat| (status.st_mode, status.st_uid, status.st_gid, status.st_rdev);
     // Archives may have no parts of seconds.
     let is_same_time = before.st_mtime == now.st_mtime
@@ -173,13 +183,13 @@ fn has_same_content(image: &File, upper: &File, own: &CStr, status: &FileStat) -
         SFlag::S_IFREG => {
             let (before, now) = (open_file(image.as_fd(), own)?, open_file(upper.as_fd(), own)?);
             let capability = |file: &File| file.get_xattr(CAPABILITY).unwrap_or_default();
-            Ok(capability(&before) == capability(&now) && holds_the_same(before, now)?)
+            Ok(capability(&before) == capability(&now) && has_same_bytes(before, now)?)
         }
         _ => Ok(true),
     }
 }
 
-fn holds_the_same(before: File, now: File) -> io::Result<bool> {
+fn has_same_bytes(before: File, now: File) -> io::Result<bool> {
     let (mut before, mut now) = (BufReader::with_capacity(CHUNK, before), BufReader::with_capacity(CHUNK, now));
     loop {
         let (left, right) = (before.fill_buf()?, now.fill_buf()?);
@@ -197,7 +207,7 @@ fn holds_the_same(before: File, now: File) -> io::Result<bool> {
 
 /// Whether a file is there only because something of every container is mounted onto it: docker has these below what a
 /// container writes.
-fn is_scaffolding(parent: BorrowedFd<'_>, own: &CStr, path: &Path, status: &FileStat) -> io::Result<bool> {
+fn is_mount_placeholder(parent: BorrowedFd<'_>, own: &CStr, path: &Path, status: &FileStat) -> io::Result<bool> {
     let names = || names_in(open_directory(parent, own)?.as_fd());
     let is_directory = kind_of(status) == SFlag::S_IFDIR;
     Ok(match path.to_str() {
@@ -208,9 +218,9 @@ fn is_scaffolding(parent: BorrowedFd<'_>, own: &CStr, path: &Path, status: &File
         Some("etc") if is_directory => {
             let directory = open_directory(parent, own)?;
             for own in names()? {
-                let status = self::status(directory.as_fd(), &own)?;
+                let status = self::lstat_at(directory.as_fd(), &own)?;
                 let path = path.join(OsStr::from_bytes(own.to_bytes()));
-                if !is_scaffolding(directory.as_fd(), &own, &path, &status)? {
+                if !is_mount_placeholder(directory.as_fd(), &own, &path, &status)? {
                     return Ok(false);
                 }
             }

@@ -21,8 +21,8 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::stat::{SFlag, fstat};
 
 use crate::error::{Error, Result};
-use crate::kernel::filesystem::set_apart;
-use crate::kernel::user::resolve_below;
+use crate::kernel::filesystem::unshare_mounts;
+use crate::kernel::user::resolve_in_root;
 use crate::kernel::walk::{Links, Missing, Root, kind_of};
 use crate::kernel::{KernelError, Rootfs, User, mount_files, root_without_mounts};
 use crate::records::config::ContainerRecord;
@@ -38,7 +38,7 @@ pub use unpack::Placement;
 const LEVELS_MAX: usize = 256;
 
 /// An archive is written in pieces of so many bytes: each wakes its reader.
-const PIECE_BYTES: usize = 128 << 10;
+const CHUNK_BYTES: usize = 128 << 10;
 
 /// A pipe for an archive, large enough for several chunks, so that the packer and the unpacker run concurrently.
 ///
@@ -46,10 +46,10 @@ const PIECE_BYTES: usize = 128 << 10;
 /// If there are no descriptors left.
 pub fn archive_pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
     /// The largest size allowed without privileges, unless `fs.pipe-max-size` was lowered (pipe(7)).
-    const ROOM_BYTES: i32 = 1 << 20;
+    const PIPE_BYTES: i32 = 1 << 20;
     let (reader, writer) = io::pipe()?;
     // A smaller one does, too.
-    fcntl(&writer, FcntlArg::F_SETPIPE_SZ(ROOM_BYTES)).ok();
+    fcntl(&writer, FcntlArg::F_SETPIPE_SZ(PIPE_BYTES)).ok();
     Ok((reader, writer))
 }
 
@@ -69,8 +69,8 @@ impl Runtime {
     /// [`Error::NoSuchPath`].
     pub fn path_status(&self, name_or_id: &str, path: &str) -> Result<PathStatus> {
         let mut found = None;
-        self.in_files(name_or_id, path, Part::All, |root| {
-            found = Some(status::status(root, path)?);
+        self.with_container_root(name_or_id, path, FileScope::All, |root| {
+            found = Some(status::stat_path(root, path)?);
             Ok(())
         })?;
         found.ok_or_else(|| Error::NoSuchPath { path: path.to_owned(), container: name_or_id.to_owned() })
@@ -82,7 +82,8 @@ impl Runtime {
     /// # Errors
     /// [`Error::NoSuchPath`]; a file cannot be read, or the archive cannot be written.
     pub fn copy_out(&self, name_or_id: &str, path: &str, follow: bool, archive: &mut (dyn Write + Send)) -> Result<()> {
-        let record = self.in_files(name_or_id, path, Part::All, |root| pack::pack(root, path, follow, archive))?;
+        let record =
+            self.with_container_root(name_or_id, path, FileScope::All, |root| pack::pack(root, path, follow, archive))?;
         self.journal().container(&record, "archive-path", &[]);
         Ok(())
     }
@@ -104,11 +105,11 @@ impl Runtime {
             Owner::User => Some(self.record(name_or_id)?.0.resolved.user).filter(|user| !user.is_empty()),
         };
         let copy = |root: &Root| {
-            let user = user.map(|spec| resolve_below(root, &User { spec, ..User::default() })).transpose();
+            let user = user.map(|spec| resolve_in_root(root, &User { spec, ..User::default() })).transpose();
             let user = user.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error.message))?;
-            unpack::into_container(root, path, placement, user.map(|user| (user.uid, user.gid)), archive)
+            unpack::unpack_to_container(root, path, placement, user.map(|user| (user.uid, user.gid)), archive)
         };
-        let record = self.in_files(name_or_id, path, Part::All, copy)?;
+        let record = self.with_container_root(name_or_id, path, FileScope::All, copy)?;
         self.journal().container(&record, "extract-to-dir", &[]);
         Ok(())
     }
@@ -119,8 +120,8 @@ impl Runtime {
     /// [`Error::InvalidConfig`] for an unknown user or group.
     pub fn check_user(&self, name_or_id: &str, user: &str) -> Result<()> {
         let mut unknown = None;
-        self.in_files(name_or_id, "/etc/passwd", Part::All, |root| {
-            unknown = resolve_below(root, &User { spec: user.to_owned(), ..User::default() }).err();
+        self.with_container_root(name_or_id, "/etc/passwd", FileScope::All, |root| {
+            unknown = resolve_in_root(root, &User { spec: user.to_owned(), ..User::default() }).err();
             Ok(())
         })?;
         unknown.map_or(Ok(()), |error| Err(Error::InvalidConfig(error.message)))
@@ -131,7 +132,8 @@ impl Runtime {
     /// # Errors
     /// [`Error::NoSuchContainer`]; a file cannot be read, or the archive cannot be written.
     pub fn export(&self, name_or_id: &str, archive: &mut (dyn Write + Send)) -> Result<()> {
-        let record = self.in_files(name_or_id, "/", Part::Own, |root| pack::pack_below(root, archive))?;
+        let record =
+            self.with_container_root(name_or_id, "/", FileScope::Own, |root| pack::pack_below(root, archive))?;
         self.journal().container(&record, "export", &[]);
         Ok(())
     }
@@ -146,8 +148,8 @@ impl Runtime {
         tell: &mut (dyn FnMut(&Change<'_>) -> io::Result<()> + Send),
     ) -> Result<()> {
         let (record, state) = self.record(name_or_id)?;
-        let mut compare = || self.beside_image(&record, |upper, image| changes::compare(upper, image, tell));
-        if state.status.is_active() { compare() } else { self.at_rest(&record.id, compare) }
+        let mut compare = || self.with_upper_and_image(&record, |upper, image| changes::compare(upper, image, tell));
+        if state.status.is_active() { compare() } else { self.with_stopped_container(&record.id, compare) }
     }
 
     /// Writes what a container has changed to `archive`, as a layer above those of its image. It need not run; with
@@ -157,24 +159,24 @@ impl Runtime {
     /// [`Error::NoSuchContainer`]; a file cannot be read, or the archive cannot be written.
     pub fn pack_changes(&self, name_or_id: &str, pause: bool, archive: &mut (dyn Write + Send)) -> Result<()> {
         let (record, state) = self.record(name_or_id)?;
-        let mut pack = || self.beside_image(&record, |upper, image| pack::pack_changes(upper, image, archive));
+        let mut pack = || self.with_upper_and_image(&record, |upper, image| pack::pack_changes(upper, image, archive));
         if !state.status.is_active() {
-            return self.at_rest(&record.id, pack);
+            return self.with_stopped_container(&record.id, pack);
         }
         // An already paused container may be unpaused by another caller before this finishes.
         let can_stand = matches!(state.status, Status::Running | Status::Paused);
-        let held = (pause && can_stand).then(|| self.hold(&record.id)).transpose();
+        let held = (pause && can_stand).then(|| self.freeze_while_held(&record.id)).transpose();
         // As docker: what cannot stand still is packed as it goes.
         let _held = held.inspect_err(|error| tracing::warn!(container.id = %record.id, %error, "not paused"));
         pack()?;
-        self.was_not_removed(&record.id)
+        self.ensure_not_removed(&record.id)
     }
 
     /// Works on the files of a stopped container, while it cannot be started or removed.
-    fn at_rest(&self, id: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    fn with_stopped_container(&self, id: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
         self.change_healed(id, || {
             // A shim that is about to go would find what it has yet to give back removed.
-            if self.settle(id)?.is_some_and(|state| state.status.is_active()) {
+            if self.wait_for_stable_state(id)?.is_some_and(|state| state.status.is_active()) {
                 return Err(Error::Busy(id.to_owned()));
             }
             let done = work();
@@ -185,29 +187,29 @@ impl Runtime {
 
     /// Checks that the container still exists: files deleted with it during a walk would look as if they had never
     /// existed.
-    fn was_not_removed(&self, id: &str) -> Result<()> {
+    fn ensure_not_removed(&self, id: &str) -> Result<()> {
         self.record(id).map(drop)
     }
 
     /// Works on what a container has written (the first path) beside what its image has.
-    fn beside_image(
+    fn with_upper_and_image(
         &self,
         record: &ContainerRecord,
         work: impl FnOnce(&Path, &Path) -> io::Result<()> + Send,
     ) -> Result<()> {
         let (paths, layers) = (self.paths(&record.id), self.layers_of(&record.image_id)?);
-        apart(&record.id, || {
-            let done = layers.show(&paths.image()).and_then(|image| work(&paths.upper(), image.path()));
+        in_private_mount_namespace(&record.id, || {
+            let done = layers.mount_read_only(&paths.image()).and_then(|image| work(&paths.upper(), image.path()));
             done.map_err(|source| Error::Copy { path: "/".to_owned(), source })
         })
     }
 
     /// Works on a container's files. Returns whose they are.
-    fn in_files(
+    fn with_container_root(
         &self,
         name_or_id: &str,
         path: &str,
-        part: Part,
+        part: FileScope,
         work: impl FnOnce(&Root) -> io::Result<()> + Send,
     ) -> Result<ContainerRecord> {
         let (record, state) = self.record(name_or_id)?;
@@ -222,35 +224,35 @@ impl Runtime {
             // Only there are its files shown by them.
             let ids = record.resolved.own_ids;
             match part {
-                Part::All => {
+                FileScope::All => {
                     let root = of_it("root/.").and_then(|path| Root::open(Path::new(&path)).ok());
                     let root = root.filter(|_| init.is_alive()).ok_or_else(gone)?;
                     let worked = match ids {
-                        Some(own) => own.as_root(|| work(&root.shown_by(ids))).unwrap_or_else(Err),
+                        Some(own) => own.as_root(|| work(&root.with_id_map(ids))).unwrap_or_else(Err),
                         None => work(&root),
                     };
                     worked.map_err(failed)?;
                 }
-                Part::Own => {
+                FileScope::Own => {
                     let mounts = of_it("ns/mnt").and_then(|path| File::open(path).ok());
                     let mounts = mounts.filter(|_| init.is_alive()).ok_or_else(gone)?;
                     let work = || root_without_mounts(&mounts, ids).and_then(|root| work(&root));
-                    apart(&record.id, || work().map_err(failed))?;
+                    in_private_mount_namespace(&record.id, || work().map_err(failed))?;
                 }
             }
-            self.was_not_removed(&record.id)?;
+            self.ensure_not_removed(&record.id)?;
             return Ok(record);
         }
         let id = record.id.clone();
-        self.at_rest(&id, || {
+        self.with_stopped_container(&id, || {
             let rootfs = Rootfs { volatile: false, ..self.rootfs(&record)? };
             let mounts = match part {
-                Part::All => self.mounts(&record)?,
-                Part::Own => Vec::new(),
+                FileScope::All => self.mounts(&record)?,
+                FileScope::Own => Vec::new(),
             };
-            apart(&id, || {
-                if part == Part::All {
-                    self.mount_volumes_here(&record)?;
+            in_private_mount_namespace(&id, || {
+                if part == FileScope::All {
+                    self.mount_volumes_for_thread(&record)?;
                 }
                 let root = mount_files(&rootfs, &mounts)?;
                 work(&root).map_err(failed)
@@ -262,7 +264,7 @@ impl Runtime {
 
 /// Which of a container's files are worked on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Part {
+enum FileScope {
     /// All that it sees, with what is mounted there.
     All,
     /// What its image has, and what it has written.
@@ -270,9 +272,9 @@ enum Part {
 }
 
 /// Works on a thread with mounts and a working directory of its own, which end with it.
-fn apart(id: &str, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
+fn in_private_mount_namespace(id: &str, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
     let working = || {
-        set_apart().map_err(os("unshare"))?;
+        unshare_mounts().map_err(syscall_error("unshare"))?;
         work()
     };
     std::thread::scope(|scope| {
@@ -282,7 +284,7 @@ fn apart(id: &str, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
     })
 }
 
-fn os(call: &'static str) -> impl FnOnce(nix::Error) -> Error {
+fn syscall_error(call: &'static str) -> impl FnOnce(nix::Error) -> Error {
     move |error| Error::from(KernelError::System { call, source: error.into() })
 }
 
@@ -301,7 +303,7 @@ pub fn pack_here(path: &str, follow: bool, archive: &mut dyn Write) -> io::Resul
 /// # Errors
 /// A file cannot be written, or the archive is none.
 pub fn unpack_here(path: &str, keep_owners: bool, archive: &mut dyn Read) -> io::Result<usize> {
-    unpack::onto_machine(&Root::open(Path::new("/"))?, &absolute(path)?, keep_owners, archive)
+    unpack::unpack_to_host(&Root::open(Path::new("/"))?, &absolute(path)?, keep_owners, archive)
 }
 
 /// From the root on, with the end as it was given: `x/` and `x/.` say more than `x`.
@@ -315,13 +317,13 @@ fn absolute(path: &str) -> io::Result<String> {
 }
 
 /// Whether a path says that only what is in the directory is meant.
-fn means_content(path: &str) -> bool {
+fn refers_to_contents(path: &str) -> bool {
     let path = path.trim_end_matches('/');
     path.ends_with("/.") || path == "."
 }
 
 /// Opens `named`, following links. A path that ends in `/` or `/.` must be a directory.
-fn open_resolved(root: &Root, named: &Named) -> io::Result<OwnedFd> {
+fn open_resolved(root: &Root, named: &SplitPath) -> io::Result<OwnedFd> {
     let found = root.walk(&named.path(), Links::Follow, Missing::Fail)?;
     if named.as_directory && kind_of(&fstat(&found)?) != SFlag::S_IFDIR {
         return Err(not_a_directory());
@@ -335,7 +337,7 @@ fn not_a_directory() -> io::Error {
 
 /// A path from the root on, taken apart.
 #[derive(Debug, PartialEq, Eq)]
-struct Named {
+struct SplitPath {
     /// Of the directory it is in.
     parent: String,
     /// `None` for the root, and where the path ends with `/.`: what is meant is the content.
@@ -344,10 +346,10 @@ struct Named {
     as_directory: bool,
 }
 
-impl Named {
+impl SplitPath {
     /// `..` is taken by name, and not above the root.
-    fn of(path: &str) -> Self {
-        let content = means_content(path);
+    fn parse(path: &str) -> Self {
+        let content = refers_to_contents(path);
         let mut steps: Vec<&str> = Vec::new();
         for step in path.split('/') {
             match step {
@@ -361,7 +363,7 @@ impl Named {
     }
 
     /// What a link in `directory` leads to. There `..` is a step up from where one is, whatever led there.
-    fn behind_link(directory: &str, link: &str) -> Self {
+    fn from_link_target(directory: &str, link: &str) -> Self {
         let start = if link.starts_with('/') { "" } else { directory.trim_end_matches('/') };
         let (parent, name) = link.trim_end_matches('/').rsplit_once('/').unwrap_or(("", link));
         match name.trim_end_matches('/') {
@@ -374,10 +376,10 @@ impl Named {
     }
 
     /// How docker calls what is at `path`, of which this was made.
-    fn called(&self, path: &str) -> &str {
+    fn base_name(&self, path: &str) -> &str {
         match &self.name {
             Some(name) => name,
-            None if means_content(path) => ".",
+            None if refers_to_contents(path) => ".",
             None => "/",
         }
     }
@@ -399,7 +401,7 @@ fn too_deep() -> io::Error {
 }
 
 /// An error with the path at which it arose.
-fn at(path: &str) -> impl Fn(io::Error) -> io::Error + use<> {
+fn with_path_context(path: &str) -> impl Fn(io::Error) -> io::Error + use<> {
     let path = path.to_owned();
     move |error| io::Error::new(error.kind(), format!("{path}: {error}"))
 }

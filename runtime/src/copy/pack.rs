@@ -18,7 +18,7 @@ use tar::{Builder, EntryType, Header};
 use xattr::FileExt;
 
 use super::changes::{Change, ChangeKind, compare};
-use super::{LEVELS_MAX, Named, PIECE_BYTES, at, too_deep};
+use super::{CHUNK_BYTES, LEVELS_MAX, SplitPath, too_deep, with_path_context};
 use crate::kernel::OwnIds;
 use crate::kernel::walk::{Links, Missing, Root, descriptor_path, kind_of};
 
@@ -28,7 +28,7 @@ pub(super) const CAPABILITY: &str = "security.capability";
 /// Packs what is at `path` below `root`. All names begin with its own; where only its content is meant with `./`, and at the
 /// root with `/`: by that, docker's client calls them as its user wants them.
 pub(super) fn pack(root: &Root, path: &str, follow: bool, archive: &mut dyn Write) -> io::Result<()> {
-    let named = Named::of(path);
+    let named = SplitPath::parse(path);
     let mut packer = Packer::new(archive, root.ids);
     let found = match &named.name {
         None => None,
@@ -41,10 +41,10 @@ pub(super) fn pack(root: &Root, path: &str, follow: bool, archive: &mut dyn Writ
         }
     };
     match found {
-        Some((parent, own, name)) => packer.entry(parent.as_fd(), &own, &name)?,
+        Some((parent, own, name)) => packer.append_tree(parent.as_fd(), &own, &name)?,
         None => {
             let found = super::open_resolved(root, &named)?;
-            packer.opened(&found, Path::new(named.called(path)))?;
+            packer.append_resolved(&found, Path::new(named.base_name(path)))?;
         }
     }
     packer.finish()
@@ -54,14 +54,14 @@ pub(super) fn pack(root: &Root, path: &str, follow: bool, archive: &mut dyn Writ
 pub(super) fn pack_below(directory: &Root, archive: &mut dyn Write) -> io::Result<()> {
     let mut packer = Packer::new(archive, directory.ids);
     let top = directory.walk("/", Links::Refuse, Missing::Fail)?;
-    packer.below(&open_directory(top.as_fd(), c".")?, Path::new(""))?;
+    packer.append_children(&open_directory(top.as_fd(), c".")?, Path::new(""))?;
     packer.finish()
 }
 
 /// Packs what a container has written, as a layer above those of its image.
 pub(super) fn pack_changes(upper: &Path, image: &Path, archive: &mut dyn Write) -> io::Result<()> {
     let mut packer = Packer::new(archive, None);
-    compare(upper, image, &mut |change| packer.change(change))?;
+    compare(upper, image, &mut |change| packer.append_change(change))?;
     packer.finish()
 }
 
@@ -76,7 +76,7 @@ struct Packer<'a> {
 
 impl<'a> Packer<'a> {
     fn new(archive: &'a mut dyn Write, ids: Option<OwnIds>) -> Self {
-        let mut archive = Builder::new(BufWriter::with_capacity(PIECE_BYTES, archive));
+        let mut archive = Builder::new(BufWriter::with_capacity(CHUNK_BYTES, archive));
         archive.preserve_absolute(true);
         Self { archive, names: HashMap::new(), ids }
     }
@@ -86,9 +86,9 @@ impl<'a> Packer<'a> {
     }
 
     /// A file as it is in a layer: by itself, and one that is gone by docker's word for that.
-    fn change(&mut self, change: &Change<'_>) -> io::Result<()> {
+    fn append_change(&mut self, change: &Change<'_>) -> io::Result<()> {
         if change.kind != ChangeKind::Deleted {
-            return self.alone(change.parent, change.own, change.path).map(drop);
+            return self.append_entry(change.parent, change.own, change.path).map(drop);
         }
         let mut whiteout = OsString::from(".wh.");
         whiteout.push(OsStr::from_bytes(change.own.to_bytes()));
@@ -102,69 +102,69 @@ impl<'a> Packer<'a> {
     }
 
     /// What was found behind a link.
-    fn opened(&mut self, found: &OwnedFd, name: &Path) -> io::Result<()> {
+    fn append_resolved(&mut self, found: &OwnedFd, name: &Path) -> io::Result<()> {
         let status = fstat(found)?;
         match kind_of(&status) {
             SFlag::S_IFDIR => {
                 let directory = open_directory(found.as_fd(), c".")?;
-                self.directory(&directory, name)?;
-                if is_of_kernel(&directory) { Ok(()) } else { self.below(&directory, name) }
+                self.append_directory(&directory, name)?;
+                if is_pseudo_filesystem(&directory) { Ok(()) } else { self.append_children(&directory, name) }
             }
             SFlag::S_IFREG => {
                 let file = File::open(descriptor_path(found))?;
-                self.file(&file, name)
+                self.append_file(&file, name)
             }
-            _ => self.special(&status, name),
+            _ => self.append_special(&status, name),
         }
     }
 
-    fn entry(&mut self, parent: BorrowedFd<'_>, own: &CStr, name: &Path) -> io::Result<()> {
+    fn append_tree(&mut self, parent: BorrowedFd<'_>, own: &CStr, name: &Path) -> io::Result<()> {
         // Every level costs a descriptor and a part of the stack.
         if name.components().count() > LEVELS_MAX {
             return Err(too_deep());
         }
-        match self.alone(parent, own, name)? {
-            Some(directory) if !is_of_kernel(&directory) => self.below(&directory, name),
+        match self.append_entry(parent, own, name)? {
+            Some(directory) if !is_pseudo_filesystem(&directory) => self.append_children(&directory, name),
             _ => Ok(()),
         }
     }
 
     /// One entry. Returns the directory that it is, without what is in it.
-    fn alone(&mut self, parent: BorrowedFd<'_>, own: &CStr, name: &Path) -> io::Result<Option<File>> {
+    fn append_entry(&mut self, parent: BorrowedFd<'_>, own: &CStr, name: &Path) -> io::Result<Option<File>> {
         let status = fstatat(parent, own, AtFlags::AT_SYMLINK_NOFOLLOW)?;
-        let named = at(&name.display().to_string());
+        let named = with_path_context(&name.display().to_string());
         match kind_of(&status) {
             SFlag::S_IFDIR => {
                 let directory = open_directory(parent, own)?;
-                self.directory(&directory, name).map_err(named)?;
+                self.append_directory(&directory, name).map_err(named)?;
                 return Ok(Some(directory));
             }
             SFlag::S_IFLNK => {
                 let target = readlinkat(parent, own)?;
-                extend(&mut self.archive, name, None)?;
+                append_pax_header(&mut self.archive, name, None)?;
                 let mut header = header(&status, EntryType::Symlink, self.ids);
                 self.archive.append_link(&mut header, name, Path::new(&target)).map_err(named)
             }
             SFlag::S_IFREG => {
                 let file = open_file(parent, own).map_err(io::Error::from).map_err(&named)?;
-                self.file(&file, name).map_err(named)
+                self.append_file(&file, name).map_err(named)
             }
-            _ => self.special(&status, name).map_err(named),
+            _ => self.append_special(&status, name).map_err(named),
         }?;
         Ok(None)
     }
 
-    fn directory(&mut self, directory: &File, name: &Path) -> io::Result<()> {
+    fn append_directory(&mut self, directory: &File, name: &Path) -> io::Result<()> {
         let mut entry = header(&fstat(directory)?, EntryType::Directory, self.ids);
         let name = name.join("");
-        extend(&mut self.archive, &name, None)?;
+        append_pax_header(&mut self.archive, &name, None)?;
         self.archive.append_data(&mut entry, name, io::empty())
     }
 
-    fn below(&mut self, directory: &File, name: &Path) -> io::Result<()> {
+    fn append_children(&mut self, directory: &File, name: &Path) -> io::Result<()> {
         // All names first: an open listing would cost one more descriptor on every level.
         for own in names_in(directory.as_fd())? {
-            match self.entry(directory.as_fd(), &own, &name.join(OsStr::from_bytes(own.to_bytes()))) {
+            match self.append_tree(directory.as_fd(), &own, &name.join(OsStr::from_bytes(own.to_bytes()))) {
                 // It went while the others were read.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 packed => packed?,
@@ -173,7 +173,7 @@ impl<'a> Packer<'a> {
         Ok(())
     }
 
-    fn file(&mut self, file: &File, name: &Path) -> io::Result<()> {
+    fn append_file(&mut self, file: &File, name: &Path) -> io::Result<()> {
         let status = fstat(file)?;
         if kind_of(&status) != SFlag::S_IFREG {
             return Ok(());
@@ -183,7 +183,7 @@ impl<'a> Packer<'a> {
                 Entry::Occupied(mut first) => {
                     let (first_name, left) = first.get_mut();
                     *left -= 1;
-                    extend(&mut self.archive, name, None)?;
+                    append_pax_header(&mut self.archive, name, None)?;
                     let mut header = header(&status, EntryType::Link, self.ids);
                     let packed = self.archive.append_link(&mut header, name, first_name);
                     if *left == 0 {
@@ -194,7 +194,7 @@ impl<'a> Packer<'a> {
                 Entry::Vacant(place) => _ = place.insert((name.to_owned(), status.st_nlink - 1)),
             }
         }
-        extend(&mut self.archive, name, file.get_xattr(CAPABILITY).unwrap_or_default().as_deref())?;
+        append_pax_header(&mut self.archive, name, file.get_xattr(CAPABILITY).unwrap_or_default().as_deref())?;
         let size = u64::try_from(status.st_size).unwrap_or(0);
         let mut header = header(&status, EntryType::Regular, self.ids);
         header.set_size(size);
@@ -202,7 +202,7 @@ impl<'a> Packer<'a> {
         self.archive.append_data(&mut header, name, file.take(size).chain(io::repeat(0)).take(size))
     }
 
-    fn special(&mut self, status: &FileStat, name: &Path) -> io::Result<()> {
+    fn append_special(&mut self, status: &FileStat, name: &Path) -> io::Result<()> {
         let kind = match kind_of(status) {
             SFlag::S_IFCHR => EntryType::Char,
             SFlag::S_IFBLK => EntryType::Block,
@@ -216,13 +216,13 @@ impl<'a> Packer<'a> {
             header.set_device_major(part(major(status.st_rdev))?)?;
             header.set_device_minor(part(minor(status.st_rdev))?)?;
         }
-        extend(&mut self.archive, name, None)?;
+        append_pax_header(&mut self.archive, name, None)?;
         self.archive.append_data(&mut header, name, io::empty())
     }
 }
 
 /// Says what the header of the next entry cannot: capabilities, and a name that would be another there.
-fn extend(archive: &mut Builder<impl Write>, name: &Path, capability: Option<&[u8]>) -> io::Result<()> {
+fn append_pax_header(archive: &mut Builder<impl Write>, name: &Path, capability: Option<&[u8]>) -> io::Result<()> {
     let name = name.as_os_str().as_bytes();
     let path = (name.starts_with(b"./") || name == b"/").then_some(("path", name));
     let key = format!("SCHILY.xattr.{CAPABILITY}");
@@ -232,7 +232,7 @@ fn extend(archive: &mut Builder<impl Write>, name: &Path, capability: Option<&[u
 
 fn header(status: &FileStat, kind: EntryType, ids: Option<OwnIds>) -> Header {
     let owner = (status.st_uid, status.st_gid);
-    let (user, group) = ids.map_or(owner, |ids| ids.inside(owner));
+    let (user, group) = ids.map_or(owner, |ids| ids.container_ids_of(owner));
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);
     header.set_mode(status.st_mode & 0o7777);
@@ -245,7 +245,7 @@ fn header(status: &FileStat, kind: EntryType, ids: Option<OwnIds>) -> Header {
 
 /// Whether a directory shows the kernel's state, which is no file's content: some of it cannot be read, and its sizes are
 /// made up. Copies have it empty, as it is where the container does not run.
-fn is_of_kernel(directory: &File) -> bool {
+fn is_pseudo_filesystem(directory: &File) -> bool {
     let kinds = [PROC_SUPER_MAGIC, SYSFS_MAGIC, CGROUP_SUPER_MAGIC, CGROUP2_SUPER_MAGIC];
     fstatfs(directory).is_ok_and(|found| kinds.contains(&found.filesystem_type()))
 }

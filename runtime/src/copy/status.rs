@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use nix::fcntl::{AtFlags, readlinkat};
 use nix::sys::stat::{SFlag, fstat, fstatat};
 
-use super::{Named, open_resolved};
+use super::{SplitPath, open_resolved};
 use crate::kernel::walk::{Links, Missing, Root, kind_of};
 
 /// A file of a container.
@@ -26,8 +26,8 @@ pub struct PathStatus {
 }
 
 /// Tells of what is at `path` below `root`; a symbolic link is not followed, unless it is said to be a directory.
-pub(super) fn status(root: &Root, path: &str) -> io::Result<PathStatus> {
-    let named = Named::of(path);
+pub(super) fn stat_path(root: &Root, path: &str) -> io::Result<PathStatus> {
+    let named = SplitPath::parse(path);
     let (status, leads_to) = match &named.name {
         Some(name) if !named.as_directory => {
             let parent = root.walk(&named.parent, Links::Follow, Missing::Fail)?;
@@ -35,13 +35,13 @@ pub(super) fn status(root: &Root, path: &str) -> io::Result<PathStatus> {
             let status = fstatat(&parent, own.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?;
             let is_link = kind_of(&status) == SFlag::S_IFLNK;
             let link = is_link.then(|| readlinkat(&parent, own.as_c_str())).transpose()?;
-            (status, link.map(|link| behind(root, &named, &link.to_string_lossy())))
+            (status, link.map(|link| resolve_link_target(root, &named, &link.to_string_lossy())))
         }
         _ => (fstat(open_resolved(root, &named)?)?, None),
     };
     let nanosecond = i32::try_from(status.st_mtime_nsec).unwrap_or_default();
     Ok(PathStatus {
-        name: named.called(path).to_owned(),
+        name: named.base_name(path).to_owned(),
         size: status.st_size,
         mode: status.st_mode,
         modified: Timestamp::new(status.st_mtime, nanosecond).unwrap_or_default(),
@@ -50,8 +50,8 @@ pub(super) fn status(root: &Root, path: &str) -> io::Result<PathStatus> {
 }
 
 /// Where a link leads to; of one that leads nowhere, what it says.
-fn behind(root: &Root, named: &Named, link: &str) -> String {
+fn resolve_link_target(root: &Root, named: &SplitPath, link: &str) -> String {
     let found = root.walk(&named.path(), Links::Follow, Missing::Fail).and_then(|found| root.path_of(&found));
-    let said = || Named::of(&Named::behind_link(&named.parent, link).path()).path();
+    let said = || SplitPath::parse(&SplitPath::from_link_target(&named.parent, link).path()).path();
     found.map_or_else(|_| said(), |path| path.display().to_string())
 }

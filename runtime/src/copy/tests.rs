@@ -53,7 +53,7 @@ fn packed(place: &Place, path: &str, follow: bool) -> Vec<u8> {
 }
 
 fn put(place: &Place, path: &str, archive: &[u8]) -> io::Result<()> {
-    unpack::into_container(&place.root(), path, Placement::Onto, None, &mut &*archive)
+    unpack::unpack_to_container(&place.root(), path, Placement::Onto, None, &mut &*archive)
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn a_path_is_told_of_with_where_it_leads() {
     let place = source();
     symlink("/nowhere/x", place.path("a/dangling")).unwrap();
     let told = |path: &str| {
-        let status = status::status(&place.root(), path).unwrap();
+        let status = status::stat_path(&place.root(), path).unwrap();
         (status.name, status.mode & libc::S_IFMT, status.leads_to)
     };
     assert_eq!(told("/a/run"), ("run".to_owned(), libc::S_IFREG, None));
@@ -131,7 +131,7 @@ fn a_path_is_told_of_with_where_it_leads() {
     assert_eq!(told("/a/dangling").2, Some("/nowhere/x".to_owned()));
     assert_eq!(told("/to-a/"), ("to-a".to_owned(), libc::S_IFDIR, None));
     assert_eq!((told("/a/.").0.as_str(), told("/").0.as_str()), (".", "/"));
-    assert_eq!(status::status(&place.root(), "/none").unwrap_err().kind(), io::ErrorKind::NotFound);
+    assert_eq!(status::stat_path(&place.root(), "/none").unwrap_err().kind(), io::ErrorKind::NotFound);
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn files_are_whose_they_are_given_to() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let to = Place::new();
     let archive = packed(&source(), "/a", false);
-    unpack::into_container(&to.root(), "/", Placement::Within, Some((7, 8)), &mut archive.as_slice()).unwrap();
+    unpack::unpack_to_container(&to.root(), "/", Placement::Within, Some((7, 8)), &mut archive.as_slice()).unwrap();
     let status = fs::metadata(to.path("a/run")).unwrap();
     assert_eq!((status.uid(), status.gid(), status.mode() & 0o7777), (7, 8, 0o4755));
 }
@@ -176,7 +176,7 @@ fn either_gives_way_to_the_other_where_that_is_wished_for() {
     fs::write(to.path("a"), "").unwrap();
     for path in ["/a/run", "/a"] {
         let archive = packed(&from, path, false);
-        unpack::into_container(&to.root(), "/", Placement::InPlaceOf, None, &mut &*archive).unwrap();
+        unpack::unpack_to_container(&to.root(), "/", Placement::InPlaceOf, None, &mut &*archive).unwrap();
     }
     assert_eq!(fs::read(to.path("run")).unwrap(), b"#!");
     assert_eq!(to.names("a"), ["deep", "link", "run", "second"]);
@@ -277,7 +277,7 @@ fn what_is_mounted_for_a_container_is_not_taken_away() {
     let seen = format!("/proc/self/task/{}/root{}", start.recv().unwrap(), to.path("").display());
     let archive = packed(&from, "/a/run", false);
     let root = Root::open(Path::new(&seen)).unwrap();
-    let refused = unpack::into_container(&root, "/", Placement::Onto, None, &mut &*archive).unwrap_err();
+    let refused = unpack::unpack_to_container(&root, "/", Placement::Onto, None, &mut &*archive).unwrap_err();
     assert!(refused.to_string().contains("device or resource busy"), "{refused}");
     assert_eq!(fs::read_to_string(format!("{seen}run")).unwrap(), "mounted");
     drop(over);
@@ -292,7 +292,7 @@ fn a_tree_without_an_end_is_refused() {
     put(&Place::new(), "/", &archive).unwrap();
     let refused = pack::pack(&from.root(), "/d", false, &mut io::sink()).unwrap_err();
     assert!(refused.to_string().contains("more than 256 directories"), "{refused}");
-    let refused = unpack::into_container(&from.root(), "/", Placement::Within, None, &mut &*deep()).unwrap_err();
+    let refused = unpack::unpack_to_container(&from.root(), "/", Placement::Within, None, &mut &*deep()).unwrap_err();
     assert!(refused.to_string().contains("more than 256 directories"), "{refused}");
 }
 
@@ -315,8 +315,8 @@ fn what_the_kernel_shows_is_copied_empty() {
 #[test]
 fn paths_are_taken_apart_with_their_ends() {
     let check = |path: &str, parent: &str, name: Option<&str>, as_directory| {
-        let expected = Named { parent: parent.to_owned(), name: name.map(str::to_owned), as_directory };
-        assert_eq!(Named::of(path), expected, "{path}");
+        let expected = SplitPath { parent: parent.to_owned(), name: name.map(str::to_owned), as_directory };
+        assert_eq!(SplitPath::parse(path), expected, "{path}");
     };
     check("/a/b", "/a", Some("b"), false);
     check("a/b/", "/a", Some("b"), true);

@@ -17,7 +17,7 @@ use tar::{Archive, Entry, EntryType};
 use xattr::FileExt;
 
 use super::pack::{names_in, open_directory};
-use super::{LEVELS_MAX, Named, at, too_deep};
+use super::{LEVELS_MAX, SplitPath, too_deep, with_path_context};
 use crate::kernel::walk::{Links, Missing, Root, descriptor_path, kind_of};
 
 /// Symbolic links followed to where a file is to be put.
@@ -48,7 +48,7 @@ enum Owners {
 
 /// Unpacks below the root of a container, whose links lead where they lead for it. Without an `owner`, a user and a group, the
 /// files are whose the archive says.
-pub(super) fn into_container(
+pub(super) fn unpack_to_container(
     root: &Root,
     path: &str,
     placement: Placement,
@@ -56,16 +56,16 @@ pub(super) fn into_container(
     archive: &mut dyn Read,
 ) -> io::Result<()> {
     let owners = owner.map_or(Owners::OfArchive, |(user, group)| Owners::Given(user, group));
-    unpack(root, path, placement, archive, owners, |target| Ok((root.again()?, target.directory.clone()))).map(drop)
+    unpack(root, path, placement, archive, owners, |target| Ok((root.try_clone()?, target.directory.clone()))).map(drop)
 }
 
 /// Unpacks onto this machine what may be hostile: below the directory where it belongs, which none of its links leaves.
 /// Returns how many devices were left out.
-pub(super) fn onto_machine(root: &Root, path: &str, keep_owners: bool, archive: &mut dyn Read) -> io::Result<usize> {
+pub(super) fn unpack_to_host(root: &Root, path: &str, keep_owners: bool, archive: &mut dyn Read) -> io::Result<usize> {
     let owners = if keep_owners { Owners::OfArchive } else { Owners::Caller };
     unpack(root, path, Placement::Onto, archive, owners, |target| {
         let directory = root.walk(&target.directory, Links::Follow, Missing::Fail)?;
-        Ok((Root::of(directory), "/".to_owned()))
+        Ok((Root::from_fd(directory), "/".to_owned()))
     })
 }
 
@@ -91,23 +91,23 @@ fn unpack(
     // Where nothing is put, the place is still looked at.
     let mut first = entries.next().transpose()?;
     let is_directory = first.as_ref().is_none_or(|entry| entry.header().entry_type() == EntryType::Directory);
-    let target = target(root, path, is_directory, placement)?;
+    let target = resolve_target(root, path, is_directory, placement)?;
     let (root, directory) = place(&target)?;
     let replaces = placement == Placement::InPlaceOf;
     let mut unpacker =
         Unpacker { root, directory, base: None, owners, replaces, parent: None, times: Vec::new(), left_out: 0 };
     if let (Some(name), Some(entry)) = (target.name, &first) {
-        unpacker.base = Some((steps(&entry.path_bytes())?, name));
+        unpacker.base = Some((path_components(&entry.path_bytes())?, name));
     }
     while let Some(mut entry) = first.take().map(Ok).or_else(|| entries.next()).transpose()? {
-        unpacker.entry(&mut entry)?;
+        unpacker.unpack_entry(&mut entry)?;
     }
     Ok(unpacker.finish())
 }
 
 /// Works out, as `docker cp` does, what a copy is called at its destination.
-fn target(root: &Root, path: &str, of_directory: bool, placement: Placement) -> io::Result<Target> {
-    let (mut path, mut named) = (path.to_owned(), Named::of(path));
+fn resolve_target(root: &Root, path: &str, of_directory: bool, placement: Placement) -> io::Result<Target> {
+    let (mut path, mut named) = (path.to_owned(), SplitPath::parse(path));
     for _ in 0..LINKS_MAX {
         let status = match root.walk(&path, Links::Follow, Missing::Fail) {
             Ok(found) => Some(fstat(&found)?),
@@ -137,7 +137,7 @@ fn target(root: &Root, path: &str, of_directory: bool, placement: Placement) -> 
             // What it leads to is what is replaced or made.
             Ok(link) => {
                 let link = link.into_string().map_err(|_| io::Error::other("a link to a name that is not UTF-8"))?;
-                named = Named::behind_link(&named.parent, &link);
+                named = SplitPath::from_link_target(&named.parent, &link);
                 path = named.path();
             }
             Err(_) => return Ok(Target { directory: named.parent, name: Some(name) }),
@@ -164,7 +164,7 @@ struct Unpacker {
 }
 
 /// What an entry is called, step by step.
-fn steps(name: &[u8]) -> io::Result<Vec<String>> {
+fn path_components(name: &[u8]) -> io::Result<Vec<String>> {
     let name = str::from_utf8(name).map_err(|_| {
         let name = String::from_utf8_lossy(name).into_owned();
         io::Error::new(io::ErrorKind::InvalidData, format!("{name:?} is not valid UTF-8"))
@@ -181,7 +181,7 @@ fn steps(name: &[u8]) -> io::Result<Vec<String>> {
 
 impl Unpacker {
     /// Where an entry goes, below the root.
-    fn place(&self, mut steps: Vec<String>) -> Vec<String> {
+    fn rebase_components(&self, mut steps: Vec<String>) -> Vec<String> {
         if let Some((base, name)) = &self.base
             && steps.starts_with(base)
         {
@@ -190,16 +190,22 @@ impl Unpacker {
         steps
     }
 
-    fn entry(&mut self, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
-        let mut steps = self.place(steps(&entry.path_bytes())?);
+    fn unpack_entry(&mut self, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
+        let mut steps = self.rebase_components(path_components(&entry.path_bytes())?);
         // The directory that is there already.
         let Some(name) = steps.pop() else { return Ok(()) };
         let parent = format!("{}/{}", self.directory.trim_end_matches('/'), steps.join("/"));
         let path = format!("{}/{name}", parent.trim_end_matches('/'));
-        self.put(entry, parent, &name, &path).map_err(at(&path))
+        self.create_entry(entry, parent, &name, &path).map_err(with_path_context(&path))
     }
 
-    fn put(&mut self, entry: &mut Entry<'_, impl Read>, parent: String, name: &str, path: &str) -> io::Result<()> {
+    fn create_entry(
+        &mut self,
+        entry: &mut Entry<'_, impl Read>,
+        parent: String,
+        name: &str,
+        path: &str,
+    ) -> io::Result<()> {
         let kind = entry.header().entry_type();
         if self.owners == Owners::Caller && matches!(kind, EntryType::Char | EntryType::Block) {
             self.left_out += 1;
@@ -212,7 +218,7 @@ impl Unpacker {
         let Some((_, parent)) = &self.parent else { return Ok(()) };
         let own = CString::new(name)?;
         let present = fstatat(parent, own.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW).ok();
-        let merges = make_room(parent, &own, present.as_ref(), kind == EntryType::Directory, self.replaces)?;
+        let merges = remove_existing(parent, &own, present.as_ref(), kind == EntryType::Directory, self.replaces)?;
         match kind {
             EntryType::Directory if merges => {}
             EntryType::Directory => mkdirat(parent, own.as_c_str(), Mode::S_IRWXU)?,
@@ -220,7 +226,7 @@ impl Unpacker {
                 let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
                 let mut file = File::from(openat(parent, own.as_c_str(), flags, Mode::S_IRUSR | Mode::S_IWUSR)?);
                 io::copy(entry, &mut file)?;
-                return self.attributes(entry, parent, &own, Some(&file));
+                return self.apply_attributes(entry, parent, &own, Some(&file));
             }
             EntryType::Symlink => {
                 let target = entry.link_name_bytes().unwrap_or_default();
@@ -228,7 +234,7 @@ impl Unpacker {
             }
             EntryType::Link => {
                 let first = entry.link_name_bytes().unwrap_or_default().into_owned();
-                return self.second_name(&first, parent, &own);
+                return self.create_hard_link(&first, parent, &own);
             }
             EntryType::Fifo | EntryType::Char | EntryType::Block => {
                 let number = |part: Option<u32>| u64::from(part.unwrap_or_default());
@@ -243,15 +249,15 @@ impl Unpacker {
             // What describes others.
             _ => return Ok(()),
         }
-        self.attributes(entry, parent, &own, None)?;
+        self.apply_attributes(entry, parent, &own, None)?;
         if kind == EntryType::Directory {
-            self.times.push((path.to_owned(), changed_at(entry)));
+            self.times.push((path.to_owned(), entry_mtime(entry)));
         }
         Ok(())
     }
 
     /// Owner, then mode, then times: each clears what follows it otherwise.
-    fn attributes(
+    fn apply_attributes(
         &self,
         entry: &mut Entry<'_, impl Read>,
         parent: &OwnedFd,
@@ -265,7 +271,7 @@ impl Unpacker {
             Owners::Caller => None,
         };
         if let Some((user, group)) = owner {
-            let seen = self.root.ids.map_or(Some((user, group)), |ids| ids.outside((user, group)));
+            let seen = self.root.ids.map_or(Some((user, group)), |ids| ids.host_ids_of((user, group)));
             let missing = || io::Error::other(format!("its owner {user}:{group} is not mapped in the container"));
             let (user, group) = seen.ok_or_else(missing)?;
             let flags = AtFlags::AT_SYMLINK_NOFOLLOW;
@@ -288,14 +294,14 @@ impl Unpacker {
                 }
             }
         }
-        let time = changed_at(entry);
+        let time = entry_mtime(entry);
         Ok(utimensat(parent, own.as_c_str(), &time, &time, UtimensatFlags::NoFollowSymlink)?)
     }
 
     /// Makes one more name for a file that was unpacked before.
-    fn second_name(&self, first: &[u8], parent: &OwnedFd, own: &CString) -> io::Result<()> {
+    fn create_hard_link(&self, first: &[u8], parent: &OwnedFd, own: &CString) -> io::Result<()> {
         let missing = || io::Error::new(io::ErrorKind::InvalidData, "it is a hard link to a file that does not exist");
-        let mut first = self.place(steps(first)?);
+        let mut first = self.rebase_components(path_components(first)?);
         let name = CString::new(first.pop().ok_or_else(missing)?)?;
         let path = format!("{}/{}", self.directory.trim_end_matches('/'), first.join("/"));
         let directory = self.root.walk(&path, Links::Follow, Missing::Fail).map_err(|_| missing())?;
@@ -328,13 +334,13 @@ fn change_mode(parent: &OwnedFd, own: &CString, mode: Mode) -> io::Result<()> {
     Ok(fchmodat(AT_FDCWD, descriptor_path(&found).as_str(), mode, FchmodatFlags::FollowSymlink)?)
 }
 
-fn changed_at(entry: &Entry<'_, impl Read>) -> TimeSpec {
+fn entry_mtime(entry: &Entry<'_, impl Read>) -> TimeSpec {
     TimeSpec::new(i64::try_from(entry.header().mtime().unwrap_or_default()).unwrap_or_default(), 0)
 }
 
 /// Removes what is in the way; true where a directory goes into one that is there. With `replaces`, either gives way to the
 /// other.
-fn make_room(
+fn remove_existing(
     parent: &OwnedFd,
     own: &CString,
     present: Option<&FileStat>,

@@ -39,7 +39,10 @@ pub(crate) fn start(roots: &Roots, id: &str, source: &Path) -> Result<()> {
         let listener = files::open_socket(&paths.run, API_SOCKET, UnixListener::bind)?;
         chown(&path, None, group)?;
         fs::set_permissions(&path, Permissions::from_mode(mode))?;
-        Helper::new("skep-socket").args(["__socket"]).args(roots.arguments(id)).start(Some(listener.as_fd()), None)
+        Helper::new("skep-socket")
+            .args(["__socket"])
+            .args(roots.helper_arguments(id))
+            .start(Some(listener.as_fd()), None)
     };
     listen().map_err(Error::file("serve the Engine API at", &path))
 }
@@ -62,9 +65,9 @@ pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
 
 fn run(roots: &Roots, id: &str) -> io::Result<()> {
     let listener = io::stdin().as_fd().try_clone_to_owned()?;
-    inherited::leave_caller(c"skep-socket", listener.as_fd()).map_err(io::Error::other)?;
-    shim_log::keep(&roots.root);
-    cgroup::leave_callers(&roots.cgroup_parent, &[]);
+    inherited::detach_from_caller(c"skep-socket", listener.as_fd()).map_err(io::Error::other)?;
+    shim_log::init(&roots.root);
+    cgroup::move_to_shim_cgroup(&roots.cgroup_parent, &[]);
     // After an upgrade, the kernel appends this to the path of the old binary.
     let program = std::env::current_exe()?.to_string_lossy().trim_end_matches(" (deleted)").to_owned();
     let path = roots.container(id).api_socket();

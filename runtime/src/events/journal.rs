@@ -60,7 +60,7 @@ impl Journal {
     }
 
     pub(super) fn append(&self, event: Event) -> io::Result<()> {
-        let line = line(event)?;
+        let line = encode_truncated(event)?;
         let mut file = self.open()?;
         if file.metadata()?.len() >= SIZE_MAX {
             self.rotate();
@@ -97,21 +97,21 @@ impl Journal {
     }
 }
 
-fn line(mut event: Event) -> io::Result<Vec<u8>> {
-    let mut line = encoded(&event)?;
+fn encode_truncated(mut event: Event) -> io::Result<Vec<u8>> {
+    let mut line = encode_line(&event)?;
     if line.len() > LINE_MAX {
         event.attributes.retain(|_, text| text.len() <= TEXT_MAX);
         event.action = event.action.chars().take(TEXT_MAX).collect();
-        line = encoded(&event)?;
+        line = encode_line(&event)?;
     }
     if line.len() > LINE_MAX {
         event.attributes.clear();
-        line = encoded(&event)?;
+        line = encode_line(&event)?;
     }
     Ok(line)
 }
 
-fn encoded(event: &Event) -> io::Result<Vec<u8>> {
+fn encode_line(event: &Event) -> io::Result<Vec<u8>> {
     let mut line = vec![b'\n'];
     serde_json::to_writer(&mut line, event)?;
     line.push(b'\n');

@@ -3,7 +3,7 @@
 //! ```text
 //! RUN_ROOT/events/journal      one JSON object a line
 //! RUN_ROOT/events/journal.1    what was there before it was rotated away
-//! RUN_ROOT/events/lock         held by whoever rotates
+//! RUN_ROOT/events/lock         held by the process that rotates
 //! ```
 //!
 //! Events are written where they happen, after the change is done and recorded: a kill in between loses an event, and
@@ -92,7 +92,7 @@ impl Journal {
     }
 
     /// As [`Self::container`], for callers that do not have the container's record in memory.
-    pub(crate) fn container_at(&self, paths: &ContainerPaths, action: &str, more: &[(&str, &str)]) {
+    pub(crate) fn container_from_disk(&self, paths: &ContainerPaths, action: &str, more: &[(&str, &str)]) {
         match files::load::<ContainerRecord>(&paths.record()) {
             Ok(Some(record)) => self.container(&record, action, more),
             Ok(None) => {}
@@ -119,7 +119,7 @@ impl Journal {
     }
 
     /// A container has come to its networks, or left them.
-    pub(crate) fn legs(&self, action: &str, sandbox: &Sandbox) {
+    pub(crate) fn record_endpoint_events(&self, action: &str, sandbox: &Sandbox) {
         for leg in sandbox.endpoints.iter().filter(|leg| leg.network_name != GATEWAY_BRIDGE) {
             let driver = if leg.overlay { "overlay" } else { leg.driver().name() };
             let said = attributes([("container", sandbox.id.as_str()), ("name", &leg.network_name), ("type", driver)]);

@@ -18,9 +18,9 @@ use crate::kernel::process;
 use crate::watch::Watch;
 
 /// How long the exit code of a removed container can still be looked up.
-const LATE: SignedDuration = SignedDuration::from_secs(10);
+const EXIT_CODE_RETENTION: SignedDuration = SignedDuration::from_secs(10);
 /// How many journal files may still receive writes.
-const WRITTEN: usize = 2;
+const ACTIVE_FILES: usize = 2;
 
 /// Events, oldest first. May be dropped at any time.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub struct EventReader {
     since: Option<Timestamp>,
     until: Option<Timestamp>,
     /// Oldest first.
-    parts: Vec<Part>,
+    parts: Vec<JournalFile>,
     ready: VecDeque<Event>,
     watch: Option<Watch>,
     /// The moment at which it was to end has passed, and everything was read after it.
@@ -38,14 +38,14 @@ pub struct EventReader {
 
 /// One of the journal's files.
 #[derive(Debug)]
-struct Part {
+struct JournalFile {
     file: File,
     inode: u64,
     /// What there is of a line so far.
     line: Vec<u8>,
 }
 
-impl Part {
+impl JournalFile {
     /// Reads on to the end.
     fn read(&mut self, found: &mut Vec<Event>) -> io::Result<()> {
         // At end of file the buffer is empty, so a waiting reader need not keep one.
@@ -75,7 +75,7 @@ impl Journal {
         let mut reader =
             EventReader { journal, since, until, parts: Vec::new(), ready: VecDeque::new(), watch, ended: false };
         if since.is_none() && until.is_none() {
-            reader.parts = reader.appeared()?;
+            reader.parts = reader.open_new_files()?;
             for part in &mut reader.parts {
                 part.file.seek(SeekFrom::End(0)).map_err(Error::file("read", directory))?;
             }
@@ -88,7 +88,7 @@ impl Journal {
     /// The exit code with which a container has ended a moment ago, even if it is gone since.
     pub fn late_exit_code(&self, id: &str) -> Option<i32> {
         let now = process::now();
-        let mut reader = self.read(Some(now - LATE), Some(now)).ok()?;
+        let mut reader = self.read(Some(now - EXIT_CODE_RETENTION), Some(now)).ok()?;
         let mut exit_code = None;
         while let Read::Entry(event) = reader.try_next().ok()? {
             if event.id == id && event.action == "die" {
@@ -101,8 +101,8 @@ impl Journal {
 
 impl EventReader {
     /// Opens the files that are new, the youngest first: one that is rotated meanwhile is met again, not missed.
-    fn appeared(&self) -> Result<Vec<Part>> {
-        let mut appeared: Vec<Part> = Vec::new();
+    fn open_new_files(&self) -> Result<Vec<JournalFile>> {
+        let mut appeared: Vec<JournalFile> = Vec::new();
         for path in [self.journal.current(), self.journal.rotated()] {
             let file = match File::open(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -110,22 +110,22 @@ impl EventReader {
             };
             let inode = file.metadata().map_err(Error::file("read", &path))?.ino();
             if self.parts.iter().chain(&appeared).all(|part| part.inode != inode) {
-                appeared.insert(0, Part { file, inode, line: Vec::new() });
+                appeared.insert(0, JournalFile { file, inode, line: Vec::new() });
             }
         }
         Ok(appeared)
     }
 
-    fn look(&mut self) -> Result<()> {
+    fn read_new_events(&mut self) -> Result<()> {
         let mut found = Vec::new();
         let known = self.parts.len();
-        let appeared = self.appeared()?;
+        let appeared = self.open_new_files()?;
         self.parts.extend(appeared);
         for part in &mut self.parts {
             part.read(&mut found).map_err(Error::file("read", self.journal.current()))?;
         }
         if self.parts.len() > known {
-            self.parts.drain(..self.parts.len().saturating_sub(WRITTEN));
+            self.parts.drain(..self.parts.len().saturating_sub(ACTIVE_FILES));
         }
         found.retain(|event| {
             self.since.is_none_or(|since| event.time >= since) && self.until.is_none_or(|until| event.time <= until)
@@ -147,7 +147,7 @@ impl Follow for EventReader {
                 watch.clear();
             }
             self.ended = self.until.is_some_and(|until| process::now() > until);
-            self.look()?;
+            self.read_new_events()?;
         }
         Ok(match self.ready.pop_front() {
             Some(event) => Read::Entry(event),

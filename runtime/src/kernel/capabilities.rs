@@ -13,7 +13,7 @@ pub(crate) const SYS_RESOURCE: u32 = 24;
 
 /// Capabilities that the pre-exec setup needs, whatever the program gets: CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_SETGID,
 /// CAP_SETUID, CAP_SETPCAP, CAP_SYS_NICE and CAP_SYS_RESOURCE.
-const OF_THE_WAY: [u32; 7] = [0, 1, 6, 7, 8, 23, SYS_RESOURCE];
+const PRE_EXEC_CAPABILITIES: [u32; 7] = [0, 1, 6, 7, 8, 23, SYS_RESOURCE];
 
 /// The sets of a process, as of capabilities(7). Bit N stands for capability N.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -76,7 +76,7 @@ pub(crate) fn available(names: &[String], privileged: bool, warnings: &mut Vec<S
     for capability in wanted {
         match sys::in_bounding(capability) {
             Ok(true) => set |= 1u64 << capability,
-            Ok(false) => missing.push(label(capability)),
+            Ok(false) => missing.push(capability_name(capability)),
             // A capability newer than this kernel protects nothing on it.
             Err(_) => {}
         }
@@ -89,8 +89,8 @@ pub(crate) fn available(names: &[String], privileged: bool, warnings: &mut Vec<S
 
 /// Permanently drops every capability that neither the program nor the pre-exec setup needs. `more` is an extra one
 /// that the setup needs.
-pub(crate) fn travel_light(program: &Sets, more: Option<u32>) -> io::Result<()> {
-    let of_the_way = OF_THE_WAY.into_iter().chain(more).filter(|number| has(*number));
+pub(crate) fn drop_unneeded(program: &Sets, more: Option<u32>) -> io::Result<()> {
+    let of_the_way = PRE_EXEC_CAPABILITIES.into_iter().chain(more).filter(|number| has(*number));
     let held = of_the_way.fold(program.permitted | program.inheritable, |held, number| held | 1 << number);
     // Root would have the whole set back from the next program that it executes.
     limit_bounding(program.bounding)?;
@@ -98,7 +98,7 @@ pub(crate) fn travel_light(program: &Sets, more: Option<u32>) -> io::Result<()> 
 }
 
 /// Sets what this process holds, which has to be in its bounding set.
-pub(crate) fn hold(sets: &Sets) -> io::Result<()> {
+pub(crate) fn apply_sets(sets: &Sets) -> io::Result<()> {
     sys::clear_ambient()?;
     sys::set_capabilities(sets.effective, sets.permitted, sets.inheritable)?;
     // The kernel has no others there.
@@ -106,7 +106,7 @@ pub(crate) fn hold(sets: &Sets) -> io::Result<()> {
     (0..64).filter(|number| ambient & (1 << number) != 0).try_for_each(sys::raise_ambient)
 }
 
-fn label(capability: u32) -> String {
+fn capability_name(capability: u32) -> String {
     caps::all()
         .into_iter()
         .find(|known| u32::from(known.index()) == capability)

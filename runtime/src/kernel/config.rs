@@ -241,7 +241,7 @@ pub enum MountKind {
         #[serde(default)]
         propagation: Propagation,
         /// Mounts below the source come along.
-        #[serde(default = "yes")]
+        #[serde(default = "default_true")]
         recursive: bool,
         /// What is mounted there may be written to although this one may not.
         #[serde(default)]
@@ -275,7 +275,7 @@ pub enum MountKind {
     },
 }
 
-fn yes() -> bool {
+fn default_true() -> bool {
     true
 }
 

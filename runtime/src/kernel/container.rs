@@ -19,20 +19,20 @@ use nix::sys::signal::Signal;
 use nix::sys::stat::{Mode, umask};
 use skep_common::id_map::in_user_namespace;
 
-use super::cgroup::{self, Cover, Paths};
+use super::cgroup::{self, CgroupMask, Paths};
 use super::config::{DeviceNode, KernelConfig, Namespace};
 use super::error::{KernelError, ProcessError, Result};
 use super::lsm::Confinement;
-use super::mounts::{self, Prepared};
+use super::mounts::{self, PreparedMounts};
 use super::post_pivot;
-use super::post_pivot::Inside;
+use super::post_pivot::PostPivotConfig;
 use super::pre_exec;
 use super::pre_exec::{Plan, setup_error};
 use super::secret_files::MemoryFiles;
-use super::status::{self, Message, Report, listen, tell};
+use super::status::{self, Message, Report, read_messages, send_message};
 use super::user::{self, Identity};
 use super::userns;
-use super::userns::Made;
+use super::userns::CreatedContainer;
 use super::{harden, inherited, propagation, pty, seccomp, spec};
 use crate::kernel::sys;
 
@@ -65,15 +65,15 @@ pub struct Created {
     pub warnings: Vec<String>,
     /// The container's files in memory, to be changed later.
     pub(crate) memory_files: Option<MemoryFiles>,
-    made_by: MadeBy,
+    made_by: Creator,
     channel: OwnedFd,
 }
 
 /// The code that created a container and will start it.
-enum MadeBy {
+enum Creator {
     Libcontainer(Box<Container>),
     /// For ids of its own.
-    Us(Box<userns::Waiting>),
+    Us(Box<userns::PendingStart>),
 }
 
 impl std::fmt::Debug for Created {
@@ -105,7 +105,7 @@ pub fn create(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Crea
     spec::check(config)?;
     // Directories made for mounts are for everyone in the container, whatever the caller's mask.
     umask(Mode::from_bits_truncate(0o022));
-    let made = make(config, bundle, stdio);
+    let made = create_container(config, bundle, stdio);
     if made.is_err()
         && let Err(error) = delete(config)
     {
@@ -114,7 +114,7 @@ pub fn create(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Crea
     made
 }
 
-fn make(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
+fn create_container(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
     let mut warnings = Vec::new();
     let peers = match config.namespaces.user {
         None => propagation::find(&config.mounts, &mut warnings)?,
@@ -122,20 +122,21 @@ fn make(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
     };
     let (plan, cgroups) = prepare(config, &mut warnings)?;
     if let Some(ids) = config.namespaces.user {
-        let Made { waiting, launched, memory_files } = userns::create(config, ids, plan, bundle, stdio, &mut warnings)?;
+        let CreatedContainer { waiting, launched, memory_files } =
+            userns::create(config, ids, plan, bundle, stdio, &mut warnings)?;
         return Ok(Created {
             init_pid: launched.pid,
             init_start_time: launched.start_time,
             pty_master: launched.terminal,
             warnings,
             memory_files,
-            made_by: MadeBy::Us(Box::new(waiting)),
+            made_by: Creator::Us(Box::new(waiting)),
             channel: launched.channel,
         });
     }
     let cgroup_handles = cgroups.join_handles()?;
-    let Prepared { late, memory_files } = mounts::prepare(config)?;
-    let inside = Inside {
+    let PreparedMounts { late, memory_files } = mounts::prepare(config)?;
+    let inside = PostPivotConfig {
         own_mqueue: late.iter().any(|late| late.target.trim_matches('/') == "dev")
             || config.mounts.iter().any(|mount| mount.target.trim_end_matches('/') == "/dev/mqueue"),
         late,
@@ -152,8 +153,8 @@ fn make(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
         peers,
     };
 
-    let (channel, far_end) = status::pair().map_err(system("socketpair"))?;
-    let executor = Init {
+    let (channel, far_end) = status::pair().map_err(syscall_error("socketpair"))?;
+    let executor = InitExecutor {
         channel: far_end.as_raw_fd(),
         cgroup_handles: cgroup_handles.iter().map(AsRawFd::as_raw_fd).collect(),
         cgroup_namespace: CgroupNamespace::open(&config.namespaces.cgroup)?,
@@ -163,9 +164,9 @@ fn make(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
         found: Rc::default(),
         terminal: Rc::default(),
     };
-    let cover = Cover::new(bundle)?;
-    spec::write(config, bundle, cover.detour())?;
-    let built = build(config, bundle, stdio, executor);
+    let cover = CgroupMask::new(bundle)?;
+    spec::write(config, bundle, cover.dummy_cgroup_path())?;
+    let built = build_with_libcontainer(config, bundle, stdio, executor);
     drop((far_end, cgroup_handles, cover));
 
     let mut report = Report::default();
@@ -173,12 +174,12 @@ fn make(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
         Ok(container) => container,
         Err(error) => {
             // The first process' own words say more.
-            listen(&channel, &mut report, |_| false).map_err(system("recvmsg"))?;
+            read_messages(&channel, &mut report, |_| false).map_err(syscall_error("recvmsg"))?;
             return Err(report.failure.map_or(error, KernelError::Process));
         }
     };
     if config.process.terminal {
-        listen(&channel, &mut report, |report| report.terminal.is_some()).map_err(system("recvmsg"))?;
+        read_messages(&channel, &mut report, |report| report.terminal.is_some()).map_err(syscall_error("recvmsg"))?;
     }
     let gone = || KernelError::NotRunning(config.id.clone());
     let init_pid = container.pid().ok_or_else(gone)?.as_raw();
@@ -188,7 +189,7 @@ fn make(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
         pty_master: report.terminal,
         warnings,
         memory_files,
-        made_by: MadeBy::Libcontainer(Box::new(container)),
+        made_by: Creator::Libcontainer(Box::new(container)),
         channel,
     })
 }
@@ -197,7 +198,7 @@ fn make(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
 /// predecessor.
 fn prepare(config: &KernelConfig, warnings: &mut Vec<String>) -> Result<(Plan, Paths)> {
     let filter = seccomp::container_filter(config, &config.process, config.privileged)?;
-    let confinement = Confinement::of(config, warnings)?;
+    let confinement = Confinement::for_container(config, warnings)?;
     let plan = Plan::new(&config.process, config.privileged, filter, confinement, warnings)?;
     let cgroups = Paths::find(&config.cgroup)?;
     let mut resources = config.resources.clone();
@@ -205,17 +206,22 @@ fn prepare(config: &KernelConfig, warnings: &mut Vec<String>) -> Result<(Plan, P
     let rule = |node: &DeviceNode| format!("{} {}:{} {}", node.kind, node.major, node.minor, node.permissions);
     resources.device_rules.extend(usable.map(rule));
     cgroups.create(&resources, &config.devices, config.privileged, warnings)?;
-    mounts::take_down(&config.rootfs)?;
+    mounts::unmount_rootfs(&config.rootfs)?;
     Ok((plan, cgroups))
 }
 
-fn system(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
+fn syscall_error(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
     move |source| KernelError::System { call, source }
 }
 
-fn build(config: &KernelConfig, bundle: &Path, stdio: Stdio, executor: Init) -> Result<Container> {
+fn build_with_libcontainer(
+    config: &KernelConfig,
+    bundle: &Path,
+    stdio: Stdio,
+    executor: InitExecutor,
+) -> Result<Container> {
     let hooks: Vec<String> = config.hooks.iter().map(|hook| hook.path.display().to_string()).collect();
-    let create = |error| match (without_clean_up(error), hooks.is_empty()) {
+    let create = |error| match (strip_cleanup_error(error), hooks.is_empty()) {
         (source, true) => KernelError::Create(source),
         (source, false) => KernelError::CreateWithHooks { hooks: hooks.join(", "), source },
     };
@@ -233,28 +239,31 @@ fn build(config: &KernelConfig, bundle: &Path, stdio: Stdio, executor: Init) -> 
         Stdio::Fds { stdin, stdout, stderr } => (stdin, stdout, stderr),
         Stdio::Terminal => (None, None, None),
     };
-    builder = builder.with_stdin(stream(stdin)?).with_stdout(stream(stdout)?).with_stderr(stream(stderr)?);
+    builder = builder
+        .with_stdin(stdio_descriptor(stdin)?)
+        .with_stdout(stdio_descriptor(stdout)?)
+        .with_stderr(stdio_descriptor(stderr)?);
     builder.as_init(bundle).with_systemd(false).build().map_err(create)
 }
 
-/// Without that libcontainer could not remove what it took for a cgroup, see [`Cover`]: we clean up after it.
-fn without_clean_up(error: LibcontainerError) -> Box<LibcontainerError> {
+/// Without that libcontainer could not remove what it took for a cgroup, see [`CgroupMask`]: we clean up after it.
+fn strip_cleanup_error(error: LibcontainerError) -> Box<LibcontainerError> {
     let cause = error.to_string().split_once(". error during cleanup").map(|(cause, _)| cause.to_owned());
     Box::new(cause.map_or(error, LibcontainerError::Other))
 }
 
 /// A descriptor above the standard streams: libcontainer copies it onto one and closes it.
-pub(super) fn stream(fd: Option<OwnedFd>) -> Result<OwnedFd> {
+pub(super) fn stdio_descriptor(fd: Option<OwnedFd>) -> Result<OwnedFd> {
     let fd = match fd {
         Some(fd) => fd,
         None => open("/dev/null", OFlag::O_RDWR | OFlag::O_CLOEXEC, Mode::empty())
-            .map_err(|error| system("open (of /dev/null)")(error.into()))?,
+            .map_err(|error| syscall_error("open (of /dev/null)")(error.into()))?,
     };
     if fd.as_raw_fd() > 2 {
         return Ok(fd);
     }
     // std makes copies above the standard streams and close-on-exec.
-    fd.try_clone().map_err(system("fcntl (dup)"))
+    fd.try_clone().map_err(syscall_error("fcntl (dup)"))
 }
 
 /// Lets the container's program run. Returns once it was executed.
@@ -264,16 +273,16 @@ pub(super) fn stream(fd: Option<OwnedFd>) -> Result<OwnedFd> {
 /// then and has to be reaped.
 pub fn start(created: &mut Created) -> Result<()> {
     match &mut created.made_by {
-        MadeBy::Libcontainer(container) => {
+        Creator::Libcontainer(container) => {
             container.start().map_err(|error| KernelError::Create(Box::new(error)))?;
         }
-        MadeBy::Us(waiting) => {
-            status::answer(&created.channel).map_err(system("sendmsg"))?;
+        Creator::Us(waiting) => {
+            status::resume_child(&created.channel).map_err(syscall_error("sendmsg"))?;
             waiting.start(created.init_pid)?;
         }
     }
     let mut report = Report::default();
-    listen(&created.channel, &mut report, |_| false).map_err(system("recvmsg"))?;
+    read_messages(&created.channel, &mut report, |_| false).map_err(syscall_error("recvmsg"))?;
     created.warnings.append(&mut report.warnings);
     match report.failure {
         Some(failure) => Err(KernelError::Process(failure)),
@@ -290,7 +299,7 @@ pub fn start(created: &mut Created) -> Result<()> {
 /// The first failure; the rest is still removed.
 pub fn delete(config: &KernelConfig) -> Result<()> {
     let cgroups = Paths::find(&config.cgroup).and_then(|cgroups| cgroups.remove());
-    let mounts = mounts::take_down(&config.rootfs);
+    let mounts = mounts::unmount_rootfs(&config.rootfs);
     let state = remove_state(config);
     cgroups.and(mounts).and(state)
 }
@@ -350,43 +359,43 @@ impl CgroupNamespace {
 /// What libcontainer calls in the container's first process: after the pivot, and to run the
 /// program. The descriptors belong to the shim, of which this process is a copy.
 #[derive(Clone)]
-struct Init {
+struct InitExecutor {
     channel: RawFd,
     cgroup_handles: Vec<RawFd>,
     cgroup_namespace: CgroupNamespace,
     plan: Rc<Plan>,
     /// The program is started by an init.
     init: bool,
-    inside: Rc<Inside>,
+    inside: Rc<PostPivotConfig>,
     found: Rc<OnceCell<Identity>>,
     terminal: Rc<OnceCell<OwnedFd>>,
 }
 
-impl Init {
-    fn settle(&self) -> Result<(), ProcessError> {
-        let handles: Vec<_> = self.cgroup_handles.iter().map(|fd| sys::borrow(*fd)).collect();
+impl InitExecutor {
+    fn set_up_inside(&self) -> Result<(), ProcessError> {
+        let handles: Vec<_> = self.cgroup_handles.iter().map(|fd| sys::borrow_fd(*fd)).collect();
         cgroup::join(&handles).map_err(|error| setup_error("cannot join the cgroups", error))?;
         self.cgroup_namespace.enter().map_err(|error| setup_error("cannot enter a cgroup namespace", error))?;
         post_pivot::mount_all(&self.inside)?;
         inherited::set_oom_score(self.plan.oom_score_adj)?;
         if self.plan.forgets_starter {
-            inherited::forget_dump_filter();
+            inherited::reset_coredump_filter();
         }
         if self.plan.terminal {
             let open = || -> io::Result<OwnedFd> {
                 let (master, slave) = pty::open_pair(self.plan.terminal_size)?;
                 pty::bind_console(&slave)?;
-                tell(sys::borrow(self.channel), &Message::Terminal, Some(master.as_fd()));
+                send_message(sys::borrow_fd(self.channel), &Message::Terminal, Some(master.as_fd()));
                 Ok(slave)
             };
             let slave = open().map_err(|error| setup_error("cannot make a terminal", error))?;
             let _first = self.terminal.set(slave);
         }
         let identity = user::resolve(&self.plan.user)?;
-        post_pivot::give_devices(&self.inside, &identity)?;
+        post_pivot::chown_devices(&self.inside, &identity)?;
         post_pivot::finish(&self.inside)?;
         for warning in propagation::join(&self.inside.peers) {
-            tell(sys::borrow(self.channel), &Message::Warning(warning), None);
+            send_message(sys::borrow_fd(self.channel), &Message::Warning(warning), None);
         }
         let _first = self.found.set(identity);
         Ok(())
@@ -399,23 +408,23 @@ impl Init {
         };
         match self.found.get() {
             Some(identity) if self.init => {
-                pre_exec::run_init(&self.plan, identity, terminal, sys::borrow(self.channel))
+                pre_exec::run_init(&self.plan, identity, terminal, sys::borrow_fd(self.channel))
             }
-            Some(identity) => pre_exec::run(&self.plan, identity, terminal, sys::borrow(self.channel)),
+            Some(identity) => pre_exec::run(&self.plan, identity, terminal, sys::borrow_fd(self.channel)),
             None => setup_error("cannot run the program", "the container was not set up"),
         }
     }
 
     fn report(&self, error: ProcessError) -> String {
         let text = error.message.clone();
-        tell(sys::borrow(self.channel), &Message::Failed(error), None);
+        send_message(sys::borrow_fd(self.channel), &Message::Failed(error), None);
         text
     }
 }
 
-impl Executor for Init {
+impl Executor for InitExecutor {
     fn validate(&self, _spec: &Spec) -> Result<(), ExecutorValidationError> {
-        self.settle().map_err(|error| ExecutorValidationError::ArgValidationError(self.report(error)))
+        self.set_up_inside().map_err(|error| ExecutorValidationError::ArgValidationError(self.report(error)))
     }
 
     fn setup_envs(&self, _environment: std::collections::HashMap<String, String>) -> Result<(), ExecutorSetEnvsError> {

@@ -34,13 +34,14 @@ use super::walk::{Links, Missing, Root, descriptor_path, kind_of};
 /// What failed, after the path below `source` at which it did.
 pub(crate) fn copy(source: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<()> {
     let (source, target) = (open_directory(source, c".")?, open_directory(target, c".")?);
-    let mut tree = Tree { root: Root::of(target.try_clone()?.into()), made: HashMap::new(), path: PathBuf::new() };
-    let copied = tree.content(source.as_fd(), target.as_fd()).and_then(|()| attributes(&source, &target));
+    let mut tree =
+        TreeCopier { root: Root::from_fd(target.try_clone()?.into()), made: HashMap::new(), path: PathBuf::new() };
+    let copied = tree.copy_children(source.as_fd(), target.as_fd()).and_then(|()| copy_attributes(&source, &target));
     copied.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", tree.path.display())))
 }
 
 /// A copy under way.
-struct Tree {
+struct TreeCopier {
     /// The target.
     root: Root,
     /// Where the first name of a file with several was made, and which file it was; by the file in the source.
@@ -49,8 +50,8 @@ struct Tree {
     path: PathBuf,
 }
 
-impl Tree {
-    fn content(&mut self, source: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<()> {
+impl TreeCopier {
+    fn copy_children(&mut self, source: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<()> {
         // All names first: each open listing would cost a descriptor on every level.
         let names: Vec<CString> = Dir::from_fd(open_directory(source, c".")?.into())?
             .iter()
@@ -59,23 +60,23 @@ impl Tree {
             .collect::<Result<_, Errno>>()?;
         for name in names {
             self.path.push(std::ffi::OsStr::from_bytes(name.to_bytes()));
-            self.entry(source, target, &name)?;
+            self.copy_entry(source, target, &name)?;
             self.path.pop();
         }
         Ok(())
     }
 
-    fn entry(&mut self, source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
+    fn copy_entry(&mut self, source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
         let status = fstatat(source, name, AtFlags::AT_SYMLINK_NOFOLLOW)?;
         match kind_of(&status) {
-            SFlag::S_IFDIR => self.directory(source, target, name),
-            SFlag::S_IFREG => self.file(source, target, name),
-            SFlag::S_IFLNK => link(source, target, name, &status),
+            SFlag::S_IFDIR => self.copy_directory(source, target, name),
+            SFlag::S_IFREG => self.copy_file(source, target, name),
+            SFlag::S_IFLNK => copy_symlink(source, target, name, &status),
             _ => Ok(()),
         }
     }
 
-    fn directory(&mut self, source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
+    fn copy_directory(&mut self, source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
         let from = open_directory(source, name)?;
         // Private until its owner and mode are set.
         let made = match mkdirat(target, name, Mode::S_IRWXU) {
@@ -85,9 +86,9 @@ impl Tree {
         };
         match open_directory(target, name) {
             Ok(to) => {
-                self.content(from.as_fd(), to.as_fd())?;
+                self.copy_children(from.as_fd(), to.as_fd())?;
                 if made {
-                    attributes(&from, &to)?;
+                    copy_attributes(&from, &to)?;
                 }
                 Ok(())
             }
@@ -97,11 +98,11 @@ impl Tree {
         }
     }
 
-    fn file(&mut self, source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
+    fn copy_file(&mut self, source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
         let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
         let from = File::from(openat(source, name, flags, Mode::empty())?);
         let status = fstat(&from)?;
-        if status.st_nlink > 1 && self.second_name(&status, target, name)? {
+        if status.st_nlink > 1 && self.link_to_existing_copy(&status, target, name)? {
             return Ok(());
         }
         let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
@@ -110,8 +111,8 @@ impl Tree {
             Err(Errno::EEXIST) => return Ok(()),
             Err(error) => return Err(error.into()),
         };
-        data(&from, &to, u64::try_from(status.st_size).unwrap_or(0))?;
-        attributes(&from, &to)?;
+        copy_sparse_data(&from, &to, u64::try_from(status.st_size).unwrap_or(0))?;
+        copy_attributes(&from, &to)?;
         if let (true, Some(path)) = (status.st_nlink > 1, self.path.to_str()) {
             self.made.insert(identity(&status), (path.to_owned(), identity(&fstat(&to)?)));
         }
@@ -119,7 +120,7 @@ impl Tree {
     }
 
     /// Makes a second name for a file that was copied under another one; false if it was not, or is not there any more.
-    fn second_name(&self, status: &FileStat, target: BorrowedFd<'_>, name: &CStr) -> io::Result<bool> {
+    fn link_to_existing_copy(&self, status: &FileStat, target: BorrowedFd<'_>, name: &CStr) -> io::Result<bool> {
         let Some((first, copied)) = self.made.get(&identity(status)) else { return Ok(false) };
         let Ok(found) = self.root.walk(first, Links::Refuse, Missing::Fail) else { return Ok(false) };
         if identity(&fstat(&found)?) != *copied {
@@ -143,7 +144,7 @@ fn open_directory(parent: BorrowedFd<'_>, name: &CStr) -> Result<File, Errno> {
     openat(parent, name, flags, Mode::empty()).map(File::from)
 }
 
-fn link(source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr, status: &FileStat) -> io::Result<()> {
+fn copy_symlink(source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr, status: &FileStat) -> io::Result<()> {
     match symlinkat(readlinkat(source, name)?.as_os_str(), target, name) {
         Ok(()) => {}
         Err(Errno::EEXIST) => return Ok(()),
@@ -169,7 +170,7 @@ fn link(source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr, status: &Fi
 }
 
 /// Copies a file's data, preserving holes.
-fn data(mut from: &File, mut to: &File, length: u64) -> io::Result<()> {
+fn copy_sparse_data(mut from: &File, mut to: &File, length: u64) -> io::Result<()> {
     to.set_len(length)?;
     let mut position = 0;
     while position < length {
@@ -198,12 +199,12 @@ fn seek(file: &File, position: u64, whence: Whence) -> Result<u64, Errno> {
 }
 
 /// Gives a copy the owner, the mode, the extended attributes and the times of what it is a copy of.
-fn attributes(from: &File, to: &File) -> io::Result<()> {
+fn copy_attributes(from: &File, to: &File) -> io::Result<()> {
     let status = fstat(from)?;
     // Changing the owner clears set-user-id bits and capabilities: those come after it.
     fchown(to, Some(Uid::from_raw(status.st_uid)), Some(Gid::from_raw(status.st_gid)))?;
     fchmod(to, Mode::from_bits_truncate(status.st_mode & 0o7777))?;
-    extended_attributes(from, to)?;
+    copy_xattrs(from, to)?;
     let [read, written] = times(&status);
     Ok(futimens(to, &read, &written)?)
 }
@@ -214,7 +215,7 @@ fn times(status: &FileStat) -> [TimeSpec; 2] {
 }
 
 /// Only those that mean the same in the volume: overlayfs' own, and labels of security modules, do not.
-fn extended_attributes(from: &File, to: &File) -> io::Result<()> {
+fn copy_xattrs(from: &File, to: &File) -> io::Result<()> {
     // Not every file system has them.
     let unknown = |error: &io::Error| error.raw_os_error() == Some(libc::EOPNOTSUPP);
     let names = match from.list_xattr() {

@@ -33,7 +33,7 @@ pub(crate) fn receive(stream: &UnixStream) -> io::Result<(Vec<u8>, Vec<OwnedFd>)
         }
         for control in message.cmsgs()? {
             if let ControlMessageOwned::ScmRights(received) = control {
-                fds.extend(received.into_iter().map(crate::kernel::sys::own));
+                fds.extend(received.into_iter().map(crate::kernel::sys::own_fd));
             }
         }
     }
@@ -46,8 +46,14 @@ pub(crate) fn receive(stream: &UnixStream) -> io::Result<(Vec<u8>, Vec<OwnedFd>)
 ///
 /// # Errors
 /// There are fewer.
+pub fn inherited_sockets(count: u32) -> io::Result<Vec<OwnedFd>> {
+    (3..).take(count as usize).map(|number| crate::kernel::sys::borrow_fd(number).try_clone_to_owned()).collect()
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `inherited_sockets`")]
 pub fn handed_over(count: u32) -> io::Result<Vec<OwnedFd>> {
-    (3..).take(count as usize).map(|number| crate::kernel::sys::borrow(number).try_clone_to_owned()).collect()
+    inherited_sockets(count)
 }
 
 #[cfg(test)]

@@ -18,14 +18,14 @@ use nix::sys::wait::waitpid;
 use nix::unistd::{Pid, chroot, fchdir, setsid};
 
 use super::bundle::CLONE_NEWTIME;
-use super::cgroup::{self, Below, Paths};
+use super::cgroup::{self, Paths, SubCgroup};
 use super::config::{CgroupLimits, CgroupPath, KernelConfig, Process};
-use super::container::{Stdio, stream};
+use super::container::{Stdio, stdio_descriptor};
 use super::error::{KernelError, ProcessError, Result};
 use super::lsm::Confinement;
 use super::pre_exec;
 use super::pre_exec::{Plan, setup_error};
-use super::status::{self, Message, Report, listen, tell};
+use super::status::{self, Message, Report, read_messages, send_message};
 use super::{harden, inherited, pty, seccomp, start_time, user};
 use crate::kernel::sys::{self, Fork, schedule};
 
@@ -46,7 +46,7 @@ pub struct ExecConfig<'a> {
 
 /// What is needed to enter a running container.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Running<'a> {
+pub(crate) struct RunningContainer<'a> {
     pub(crate) id: &'a str,
     pub(crate) cgroup: &'a CgroupPath,
     /// Its first process.
@@ -56,7 +56,7 @@ pub(crate) struct Running<'a> {
     /// Its mount namespace is its own, and has its root.
     pub(crate) has_own_mounts: bool,
     /// The cgroups below its own that are joined.
-    pub(crate) below: &'a [Below],
+    pub(crate) below: &'a [SubCgroup],
 }
 
 /// The program, running. It is a child of the caller, who has to reap it.
@@ -79,7 +79,7 @@ pub struct ExecChild {
 /// cannot be executed.
 pub fn spawn(config: &ExecConfig<'_>, stdio: Stdio) -> Result<ExecChild> {
     let mut warnings = Vec::new();
-    let plan = plan(config, &mut warnings)?;
+    let plan = build_plan(config, &mut warnings)?;
     config.give_streams(&stdio);
     let mut child = enter(config.running(), &plan, stdio)?;
     child.warnings.splice(0..0, warnings);
@@ -87,14 +87,14 @@ pub fn spawn(config: &ExecConfig<'_>, stdio: Stdio) -> Result<ExecChild> {
 }
 
 /// As [`spawn`], but returns before the program is executed: its files may be on a server that does not answer.
-pub(crate) fn begin(config: &ExecConfig<'_>, stdio: Stdio) -> Result<Underway> {
+pub(crate) fn spawn_pending(config: &ExecConfig<'_>, stdio: Stdio) -> Result<PendingExec> {
     config.give_streams(&stdio);
-    set_out(config.running(), &plan(config, &mut Vec::new())?, stdio)
+    fork_into_container(config.running(), &build_plan(config, &mut Vec::new())?, stdio)
 }
 
 impl ExecConfig<'_> {
-    fn running(&self) -> Running<'_> {
-        Running {
+    fn running(&self) -> RunningContainer<'_> {
+        RunningContainer {
             id: &self.container.id,
             cgroup: &self.container.cgroup,
             init_pid: self.init_pid,
@@ -106,12 +106,12 @@ impl ExecConfig<'_> {
 
     fn give_streams(&self, stdio: &Stdio) {
         if let Some(ids) = self.container.namespaces.user {
-            ids.give_streams(stdio);
+            ids.chown_stdio(stdio);
         }
     }
 }
 
-fn plan(config: &ExecConfig<'_>, warnings: &mut Vec<String>) -> Result<Plan> {
+fn build_plan(config: &ExecConfig<'_>, warnings: &mut Vec<String>) -> Result<Plan> {
     if !harden::is_prepared() {
         return Err(KernelError::Config("the process has no mount namespace of its own".to_owned()));
     }
@@ -119,10 +119,10 @@ fn plan(config: &ExecConfig<'_>, warnings: &mut Vec<String>) -> Result<Plan> {
     let privileged = config.privileged || container.privileged;
     let filter = seccomp::container_filter(container, &config.process, privileged)?;
     // As docker: what was told when the container started is not told again.
-    let confinement = Confinement::of(container, &mut Vec::new())?;
+    let confinement = Confinement::for_container(container, &mut Vec::new())?;
     let plan = Plan::new(&config.process, privileged, filter, confinement, warnings)?;
     let cgroups = Paths::find(&container.cgroup)?;
-    if cgroups.is_nowhere() && container.resources.limits != CgroupLimits::default() {
+    if cgroups.has_no_cgroups() && container.resources.limits != CgroupLimits::default() {
         // It was started by way of cgroups that this command does not reach, and would have no limits.
         return Err(KernelError::NotDelegated { wanted: "a program in a container with limits" });
     }
@@ -135,43 +135,43 @@ fn plan(config: &ExecConfig<'_>, warnings: &mut Vec<String>) -> Result<Plan> {
 
 /// A process in a container that is to become a program. It is a child of the caller, who has to reap it.
 #[derive(Debug)]
-pub(crate) struct Underway {
+pub(crate) struct PendingExec {
     /// As the caller sees it.
     pub(crate) pid: i32,
     pub(crate) channel: OwnedFd,
     pub(crate) report: Report,
 }
 
-impl Underway {
+impl PendingExec {
     /// Why the program was not executed, if it was not; waits until that is known. It is once the process has ended.
     pub(crate) fn failure(mut self) -> Option<ProcessError> {
-        listen(&self.channel, &mut self.report, |_| false).ok()?;
+        read_messages(&self.channel, &mut self.report, |_| false).ok()?;
         self.report.failure
     }
 }
 
 /// Runs the pre-exec setup and the program in a running container. The requirements of [`spawn`] apply; a frozen
 /// container blocks the caller.
-pub(crate) fn enter(running: Running<'_>, plan: &Plan, stdio: Stdio) -> Result<ExecChild> {
-    let Underway { pid, channel, mut report } = set_out(running, plan, stdio)?;
+pub(crate) fn enter(running: RunningContainer<'_>, plan: &Plan, stdio: Stdio) -> Result<ExecChild> {
+    let PendingExec { pid, channel, mut report } = fork_into_container(running, plan, stdio)?;
     if let Some(agent) = &plan.agent
-        && let Err(error) = agent.attend(&channel, &mut report)
+        && let Err(error) = agent.send_notify_fd(&channel, &mut report)
     {
         // Not by itself: its filter may leave to the agent what it takes to end.
         kill(Pid::from_raw(pid), Signal::SIGKILL).ok();
-        waitpid(Pid::from_raw(pid), None).map_err(|error| system("waitpid")(error.into()))?;
+        waitpid(Pid::from_raw(pid), None).map_err(|error| syscall_error("waitpid")(error.into()))?;
         return Err(error);
     }
-    listen(&channel, &mut report, |_| false).map_err(system("recvmsg"))?;
+    read_messages(&channel, &mut report, |_| false).map_err(syscall_error("recvmsg"))?;
     if let Some(failure) = report.failure {
-        waitpid(Pid::from_raw(pid), None).map_err(|error| system("waitpid")(error.into()))?;
-        return Err(not_entered(running, Some(failure)));
+        waitpid(Pid::from_raw(pid), None).map_err(|error| syscall_error("waitpid")(error.into()))?;
+        return Err(entry_error(running, Some(failure)));
     }
     Ok(ExecChild { pid, pty_master: report.terminal, warnings: report.warnings })
 }
 
 /// The error for a failed entry: the container may have exited meanwhile.
-fn not_entered(running: Running<'_>, failure: Option<ProcessError>) -> KernelError {
+fn entry_error(running: RunningContainer<'_>, failure: Option<ProcessError>) -> KernelError {
     match failure.filter(|_| start_time(running.init_pid) == Some(running.init_start_time)) {
         Some(failure) => KernelError::Process(failure),
         None => KernelError::NotRunning(running.id.to_owned()),
@@ -179,19 +179,21 @@ fn not_entered(running: Running<'_>, failure: Option<ProcessError>) -> KernelErr
 }
 
 /// Forks the process into the container. Nothing up to this point blocks on files.
-fn set_out(running: Running<'_>, plan: &Plan, stdio: Stdio) -> Result<Underway> {
+fn fork_into_container(running: RunningContainer<'_>, plan: &Plan, stdio: Stdio) -> Result<PendingExec> {
     let target = Target::open(running)?;
     let streams = match stdio {
-        Stdio::Fds { stdin, stdout, stderr } => Some([stream(stdin)?, stream(stdout)?, stream(stderr)?]),
+        Stdio::Fds { stdin, stdout, stderr } => {
+            Some([stdio_descriptor(stdin)?, stdio_descriptor(stdout)?, stdio_descriptor(stderr)?])
+        }
         Stdio::Terminal => None,
     };
-    let (channel, far_end) = status::pair().map_err(system("socketpair"))?;
+    let (channel, far_end) = status::pair().map_err(syscall_error("socketpair"))?;
     // Nothing in the container may look into, or trace, the process on its way in (CVE-2016-9962).
-    nix::sys::prctl::set_dumpable(false).map_err(|error| system("prctl (dumpable)")(error.into()))?;
-    let joiner = match sys::fork().map_err(system("fork"))? {
+    nix::sys::prctl::set_dumpable(false).map_err(|error| syscall_error("prctl (dumpable)")(error.into()))?;
+    let joiner = match sys::fork().map_err(syscall_error("fork"))? {
         Fork::Child => {
             if let Err(error) = join_and_run(plan, target, streams, &far_end) {
-                tell(far_end.as_fd(), &Message::Failed(error), None);
+                send_message(far_end.as_fd(), &Message::Failed(error), None);
             }
             sys::exit_now(1)
         }
@@ -200,16 +202,16 @@ fn set_out(running: Running<'_>, plan: &Plan, stdio: Stdio) -> Result<Underway> 
     drop((far_end, streams, target));
 
     let mut report = Report::default();
-    let heard = listen(&channel, &mut report, |report| report.pid.is_some());
-    waitpid(joiner, None).map_err(|error| system("waitpid")(error.into()))?;
-    heard.map_err(system("recvmsg"))?;
+    let heard = read_messages(&channel, &mut report, |report| report.pid.is_some());
+    waitpid(joiner, None).map_err(|error| syscall_error("waitpid")(error.into()))?;
+    heard.map_err(syscall_error("recvmsg"))?;
     match report.pid {
-        Some(pid) => Ok(Underway { pid, channel, report }),
-        None => Err(not_entered(running, report.failure)),
+        Some(pid) => Ok(PendingExec { pid, channel, report }),
+        None => Err(entry_error(running, report.failure)),
     }
 }
 
-fn system(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
+fn syscall_error(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
     move |source| KernelError::System { call, source }
 }
 
@@ -235,7 +237,7 @@ struct Target {
 }
 
 impl Target {
-    fn open(running: Running<'_>) -> Result<Self> {
+    fn open(running: RunningContainer<'_>) -> Result<Self> {
         let gone = || KernelError::NotRunning(running.id.to_owned());
         let directory = format!("/proc/{}/ns", running.init_pid);
         let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC;
@@ -271,8 +273,8 @@ impl Target {
 
 /// The container's own cgroups; on version 2 the one its first process is in, since a container
 /// that runs its own services (systemd) has none in the uppermost.
-fn open_cgroups(running: Running<'_>) -> Result<Vec<OwnedFd>> {
-    let paths = Paths::of_running(running.cgroup)?;
+fn open_cgroups(running: RunningContainer<'_>) -> Result<Vec<OwnedFd>> {
+    let paths = Paths::find_for_running(running.cgroup)?;
     if paths.version() == 1 || !running.below.is_empty() {
         return paths.join_handles_below(running.below);
     }
@@ -293,13 +295,13 @@ fn join_and_run(
     channel: &OwnedFd,
 ) -> Result<(), ProcessError> {
     let [before, after] = &plan.treatment.processors;
-    run_on(before)?;
+    set_cpu_affinity(before)?;
     cgroup::join(&target.cgroups).map_err(|error| setup_error("cannot join the cgroups", error))?;
-    run_on(after)?;
+    set_cpu_affinity(after)?;
     // Here /proc is the host's still.
     inherited::set_oom_score(plan.oom_score_adj)?;
     if plan.forgets_starter {
-        inherited::forget_dump_filter();
+        inherited::reset_coredump_filter();
     }
     pre_exec::raise_limits(plan)?;
     // Moving into another mount namespace is refused to a process that shares this with others.
@@ -314,24 +316,24 @@ fn join_and_run(
     if let Some(root) = &target.root {
         fchdir(root).and_then(|()| chroot(".")).map_err(|error| setup_error("cannot enter the root", error.desc()))?;
     }
-    pre_exec::travel_light(plan)?;
+    pre_exec::drop_host_privileges(plan)?;
     match sys::fork_sibling().map_err(|error| setup_error("clone", error))? {
         Fork::Parent(pid) => {
-            tell(channel.as_fd(), &Message::Pid(pid), None);
+            send_message(channel.as_fd(), &Message::Pid(pid), None);
             Ok(())
         }
         Fork::Child => {
             drop(target);
-            tell(channel.as_fd(), &Message::Failed(run(plan, streams, channel)), None);
+            send_message(channel.as_fd(), &Message::Failed(run(plan, streams, channel)), None);
             sys::exit_now(1)
         }
     }
 }
 
-fn run_on(processors: &[u64]) -> Result<(), ProcessError> {
+fn set_cpu_affinity(processors: &[u64]) -> Result<(), ProcessError> {
     match processors {
         [] => Ok(()),
-        set => schedule::set_processors(set).map_err(|error| setup_error("cannot set the CPU affinity", error)),
+        set => schedule::set_cpu_affinity(set).map_err(|error| setup_error("cannot set the CPU affinity", error)),
     }
 }
 
@@ -339,7 +341,7 @@ fn run_on(processors: &[u64]) -> Result<(), ProcessError> {
 fn run(plan: &Plan, streams: Option<[OwnedFd; 3]>, channel: &OwnedFd) -> ProcessError {
     let prepare = || -> Result<_, ProcessError> {
         setsid().map_err(|error| setup_error("setsid", error))?;
-        pre_exec::take_streams(streams)?;
+        pre_exec::set_standard_streams(streams)?;
         // Whatever the caller had open stays out, of the user's look-up as well.
         let mut kept: Vec<BorrowedFd<'_>> = plan.confinement().into_iter().chain([channel.as_fd()]).collect();
         plan.own_files().for_each(|file| kept.push(file));
@@ -348,7 +350,7 @@ fn run(plan: &Plan, streams: Option<[OwnedFd; 3]>, channel: &OwnedFd) -> Process
             true => {
                 let (master, slave) = pty::open_pair(plan.terminal_size)
                     .map_err(|error| setup_error("cannot create a terminal", error))?;
-                tell(channel.as_fd(), &Message::Terminal, Some(master.as_fd()));
+                send_message(channel.as_fd(), &Message::Terminal, Some(master.as_fd()));
                 Some(slave)
             }
             false => None,

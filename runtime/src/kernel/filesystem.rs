@@ -14,7 +14,7 @@ use super::mounts::{mount_error, mount_points, mounts_below, remount};
 use super::sys;
 
 /// Gives the calling thread a private mount namespace and working directory, which end with it.
-pub(crate) fn set_apart() -> nix::Result<()> {
+pub(crate) fn unshare_mounts() -> nix::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_FS)?;
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
 }
@@ -52,7 +52,7 @@ pub(crate) fn unmount(path: &Path) -> Result<()> {
 /// Has ext4 spread the directories that are made in this one over the disk. Side by side, all their files take inodes from one group,
 /// in which each new one is looked for past all that were freed lately. Other file systems refuse it, and need it not.
 pub(crate) fn spread_directories(directory: &Path) {
-    fs::File::open(directory).and_then(|directory| sys::mark_as_top(directory.as_fd())).ok();
+    fs::File::open(directory).and_then(|directory| sys::set_topdir_flag(directory.as_fd())).ok();
 }
 
 /// Removes a directory that another program worked in, with what that may have left mounted there.

@@ -15,21 +15,21 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::{chroot, fchdir};
 
 use super::error::{KernelError, Result};
-use super::mounts::present_flags;
+use super::mounts::current_mount_flags;
 use super::walk::descriptor_path;
 use crate::kernel::sys;
 
 /// Environment variable that names the mount namespace from before the re-exec.
-const MARK: &str = "_SKEP_MOUNT_NAMESPACE";
+const ORIGINAL_NAMESPACE_VAR: &str = "_SKEP_MOUNT_NAMESPACE";
 
-fn system(call: &'static str) -> impl Fn(std::io::Error) -> KernelError {
+fn syscall_error(call: &'static str) -> impl Fn(std::io::Error) -> KernelError {
     move |source| KernelError::System { call, source }
 }
 
 fn mount_namespace() -> Result<String> {
     std::fs::read_link("/proc/self/ns/mnt")
         .map(|link| link.display().to_string())
-        .map_err(system("readlink (of the mount namespace)"))
+        .map_err(syscall_error("readlink (of the mount namespace)"))
 }
 
 /// Whether this process's executable is on a read-only mount, so that it cannot be written through /proc.
@@ -39,14 +39,14 @@ fn runs_read_only() -> bool {
 
 /// Whether this process has been re-executed: in a new mount namespace and from a read-only mount.
 pub(crate) fn is_prepared() -> bool {
-    let left = left_namespace().is_some_and(|mark| mount_namespace().is_ok_and(|own| own != mark));
+    let left = original_mount_namespace().is_some_and(|mark| mount_namespace().is_ok_and(|own| own != mark));
     left && runs_read_only()
 }
 
 /// The mount namespace of the first execution, as links below /proc/PID/ns name it.
 #[expect(clippy::disallowed_methods, reason = "the mark is what the first execution leaves to the second")]
-pub(super) fn left_namespace() -> Option<String> {
-    std::env::var(MARK).ok()
+pub(super) fn original_mount_namespace() -> Option<String> {
+    std::env::var(ORIGINAL_NAMESPACE_VAR).ok()
 }
 
 /// What a parent needs to harden a process before exec: the path of this executable and an environment entry. `None` if
@@ -54,12 +54,12 @@ pub(super) fn left_namespace() -> Option<String> {
 ///
 /// # Errors
 /// Not root, or /proc cannot be read.
-pub(super) fn ahead() -> Result<Option<(PathBuf, String)>> {
+pub(super) fn sealed_exec_params() -> Result<Option<(PathBuf, String)>> {
     if !nix::unistd::geteuid().is_root() {
         return Err(KernelError::NotRoot);
     }
-    let path = std::env::current_exe().map_err(system("readlink (/proc/self/exe)"))?;
-    let mark = format!("{MARK}={}", mount_namespace()?);
+    let path = std::env::current_exe().map_err(syscall_error("readlink (/proc/self/exe)"))?;
+    let mark = format!("{ORIGINAL_NAMESPACE_VAR}={}", mount_namespace()?);
     Ok(is_running_program(&path).then_some((path, mark)))
 }
 
@@ -83,8 +83,8 @@ pub fn prepare_process() -> Result<()> {
     let left = mount_namespace()?;
     let program = seal_in_new_namespace()?;
     let mut environment = own_environment();
-    environment.retain(|entry| !entry.as_bytes().starts_with(format!("{MARK}=").as_bytes()));
-    environment.push(text(format!("{MARK}={left}").into_bytes())?);
+    environment.retain(|entry| !entry.as_bytes().starts_with(format!("{ORIGINAL_NAMESPACE_VAR}=").as_bytes()));
+    environment.push(to_cstring(format!("{ORIGINAL_NAMESPACE_VAR}={left}").into_bytes())?);
     Err(execute_again(&program, &environment))
 }
 
@@ -102,8 +102,9 @@ pub(crate) fn prepare_in_place() -> Result<()> {
     }
     let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC;
     let keep = |path: &str| {
-        open(path, flags, Mode::empty())
-            .map_err(|error| system("open (the caller's mount namespace, root or working directory)")(error.into()))
+        open(path, flags, Mode::empty()).map_err(|error| {
+            syscall_error("open (the caller's mount namespace, root or working directory)")(error.into())
+        })
     };
     let (namespace, root, directory) = (keep("/proc/self/ns/mnt")?, keep("/")?, keep(".")?);
     let program = seal_in_new_namespace()?;
@@ -116,30 +117,30 @@ pub(crate) fn prepare_in_place() -> Result<()> {
         fchdir(&directory)?;
         Ok(program)
     };
-    let program = back().map_err(|error| system("setns (back to the caller's mounts)")(error.into()))?;
+    let program = back().map_err(|error| syscall_error("setns (back to the caller's mounts)")(error.into()))?;
     Err(execute_again(Path::new(&descriptor_path(&program)), &own_environment()))
 }
 
 /// Mounts this executable read-only in a new mount namespace.
 fn seal_in_new_namespace() -> Result<PathBuf> {
-    unshare(CloneFlags::CLONE_NEWNS).map_err(|error| system("unshare (mount namespace)")(error.into()))?;
+    unshare(CloneFlags::CLONE_NEWNS).map_err(|error| syscall_error("unshare (mount namespace)")(error.into()))?;
     let flags = MsFlags::MS_REC | MsFlags::MS_SLAVE;
     mount(None::<&str>, "/", None::<&str>, flags, None::<&str>)
-        .map_err(|error| system("mount (making / a slave)")(error.into()))?;
+        .map_err(|error| syscall_error("mount (making / a slave)")(error.into()))?;
     seal_program()
 }
 
-fn text(bytes: Vec<u8>) -> Result<CString> {
-    CString::new(bytes).map_err(|error| system("execve")(std::io::Error::from(error)))
+fn to_cstring(bytes: Vec<u8>) -> Result<CString> {
+    CString::new(bytes).map_err(|error| syscall_error("execve")(std::io::Error::from(error)))
 }
 
 /// Executes the program with the arguments of this process. Returns only the reason why it did not work.
 #[expect(clippy::disallowed_methods, reason = "the process executes itself again with all that it was given")]
 fn execute_again(program: &Path, environment: &[CString]) -> KernelError {
-    let arguments = std::env::args_os().map(|argument| text(argument.into_vec())).collect::<Result<Vec<_>>>();
-    match (arguments, text(program.as_os_str().as_bytes().to_vec())) {
+    let arguments = std::env::args_os().map(|argument| to_cstring(argument.into_vec())).collect::<Result<Vec<_>>>();
+    match (arguments, to_cstring(program.as_os_str().as_bytes().to_vec())) {
         (Ok(arguments), Ok(program)) => {
-            system("execve (re-executing skep)")(sys::execve(&program, &arguments, environment))
+            syscall_error("execve (re-executing skep)")(sys::execve(&program, &arguments, environment))
         }
         (Err(error), _) | (_, Err(error)) => error,
     }
@@ -155,18 +156,18 @@ pub(super) fn own_environment() -> Vec<CString> {
 /// Binds the program read-only over itself. Where its file was replaced or removed meanwhile (an
 /// upgrade), the running one is copied to memory, for this process and its container only.
 fn seal_program() -> Result<PathBuf> {
-    let path = std::env::current_exe().map_err(system("readlink (/proc/self/exe)"))?;
+    let path = std::env::current_exe().map_err(syscall_error("readlink (/proc/self/exe)"))?;
     // The running program's own mount stayed behind in the host's namespace, so it is by its
     // path that it is found in this one.
     if !is_running_program(&path) {
         return copy_program();
     }
     let bind = |flags: MsFlags| mount(Some(&path), &path, None::<&str>, flags, None::<&str>);
-    bind(MsFlags::MS_BIND).map_err(|error| system("mount (binding the skep executable)")(error.into()))?;
+    bind(MsFlags::MS_BIND).map_err(|error| syscall_error("mount (binding the skep executable)")(error.into()))?;
     // In a user namespace, the existing mount flags are locked and cannot be cleared.
     let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | MsFlags::MS_NOSUID;
-    let flags = flags | present_flags(&path.display().to_string());
-    bind(flags).map_err(|error| system("mount (making the skep executable read-only)")(error.into()))?;
+    let flags = flags | current_mount_flags(&path.display().to_string());
+    bind(flags).map_err(|error| syscall_error("mount (making the skep executable read-only)")(error.into()))?;
     Ok(path)
 }
 
@@ -184,7 +185,7 @@ fn copy_program() -> Result<PathBuf> {
     let base = ["/mnt", "/media", "/tmp"].into_iter().find(|path| Path::new(path).is_dir()).unwrap_or("/tmp");
     let place = |flags: MsFlags| {
         mount(Some("tmpfs"), base, Some("tmpfs"), flags, Some("mode=700"))
-            .map_err(|error| system("mount (tmpfs for the skep executable)")(error.into()))
+            .map_err(|error| syscall_error("mount (tmpfs for the skep executable)")(error.into()))
     };
     place(MsFlags::empty())?;
     let path = Path::new(base).join("skep");
@@ -194,7 +195,7 @@ fn copy_program() -> Result<PathBuf> {
         std::io::copy(&mut std::fs::File::open("/proc/self/exe")?, &mut to)?;
         Ok(())
     };
-    copy().map_err(system("write (a copy of the skep executable)"))?;
+    copy().map_err(syscall_error("write (a copy of the skep executable)"))?;
     place(MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY)?;
     Ok(path)
 }

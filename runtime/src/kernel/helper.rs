@@ -12,10 +12,10 @@ use super::sys::detach::{self, Program};
 use super::{harden, mounts};
 
 /// The file that this process executes, whatever has become of its name.
-const OWN: &str = "/proc/self/exe";
+const SELF_EXE: &str = "/proc/self/exe";
 
 /// Freed memory that glibc keeps at hand is spread over the whole heap, none of which can be given back then.
-const NO_CACHE: &str = "GLIBC_TUNABLES=glibc.malloc.tcache_count=0";
+const DISABLE_TCACHE: &str = "GLIBC_TUNABLES=glibc.malloc.tcache_count=0";
 
 /// A process that is about to be started. May be used with any number of threads.
 #[derive(Debug)]
@@ -31,7 +31,12 @@ impl Helper {
     /// One that goes by `name`, with the mounts and the environment of this process.
     pub(crate) fn new(name: &str) -> Self {
         let environment = harden::own_environment().into_iter().map(|entry| OsString::from_vec(entry.into_bytes()));
-        Self { path: OWN.into(), arguments: vec![name.into()], environment: environment.collect(), is_sealed: false }
+        Self {
+            path: SELF_EXE.into(),
+            arguments: vec![name.into()],
+            environment: environment.collect(),
+            is_sealed: false,
+        }
     }
 
     /// One that is going to touch a container, and has nothing of this process' environment. It is prepared already where that can
@@ -40,12 +45,12 @@ impl Helper {
     /// # Errors
     /// Not root, or /proc cannot be read.
     pub(crate) fn sealed(name: &str) -> super::error::Result<Self> {
-        let (path, mark) = harden::ahead()?.unzip();
+        let (path, mark) = harden::sealed_exec_params()?.unzip();
         Ok(Self {
             is_sealed: path.is_some(),
-            path: path.unwrap_or_else(|| OWN.into()),
+            path: path.unwrap_or_else(|| SELF_EXE.into()),
             arguments: vec![name.into()],
-            environment: mark.into_iter().chain([NO_CACHE.to_owned()]).map(OsString::from).collect(),
+            environment: mark.into_iter().chain([DISABLE_TCACHE.to_owned()]).map(OsString::from).collect(),
         })
     }
 
@@ -63,7 +68,7 @@ impl Helper {
         let text = |text: OsString| CString::new(text.into_vec());
         let program = Program {
             // In a user namespace, the existing mount flags are locked and must be kept.
-            sealed: self.is_sealed.then(|| mounts::present_flags(&self.path.display().to_string()).bits()),
+            sealed: self.is_sealed.then(|| mounts::current_mount_flags(&self.path.display().to_string()).bits()),
             path: text(self.path.into())?,
             arguments: self.arguments.into_iter().map(text).collect::<Result<_, _>>()?,
             environment: self.environment.into_iter().map(text).collect::<Result<_, _>>()?,

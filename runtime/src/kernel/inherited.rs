@@ -42,7 +42,7 @@ const BYTES_PER_SIGNAL: u64 = 256 << 10;
 const TIMER_SLACK: libc::c_ulong = 50_000;
 
 /// The default core dump filter, see core(5).
-const DUMPED: &str = "0x33";
+const DEFAULT_COREDUMP_FILTER: &str = "0x33";
 
 /// Detaches a long-lived helper from its caller: sets its name, and drops the caller's working directory, standard
 /// streams and leaked descriptors, such as a lock or a pipe whose reader waits for EOF. Only `kept` stays open: see
@@ -50,7 +50,7 @@ const DUMPED: &str = "0x33";
 ///
 /// # Errors
 /// A system call failed.
-pub(crate) fn leave_caller(name: &CStr, kept: BorrowedFd<'_>) -> Result<(), KernelError> {
+pub(crate) fn detach_from_caller(name: &CStr, kept: BorrowedFd<'_>) -> Result<(), KernelError> {
     let system = |call: &'static str| move |source: io::Error| KernelError::System { call, source };
     nix::sys::prctl::set_name(name).ok();
     nix::unistd::chdir("/").map_err(|errno| system("chdir")(errno.into()))?;
@@ -68,18 +68,18 @@ pub(crate) fn leave_caller(name: &CStr, kept: BorrowedFd<'_>) -> Result<(), Kern
 ///
 /// # Errors
 /// The caller's keys cannot be let go: a container must not have them.
-pub(super) fn forget() -> Result<(), ProcessError> {
+pub(super) fn reset_inherited_state() -> Result<(), ProcessError> {
     for (resource, soft, hard) in LIMITS {
-        limit(resource, soft, hard);
+        set_limit_best_effort(resource, soft, hard);
     }
     if let Ok(machine) = sysinfo() {
         let signals = machine.ram_total() / BYTES_PER_SIGNAL;
-        limit(Resource::RLIMIT_SIGPENDING, signals, signals);
+        set_limit_best_effort(Resource::RLIMIT_SIGPENDING, signals, signals);
     }
     // The ordinary scheduler and nice value; no turn of its own at the disks, which then follows that.
     schedule::set_scheduling(&Scheduling::default()).ok();
     schedule::set_io_priority(0, 0).ok();
-    schedule::set_all_processors().ok();
+    schedule::reset_cpu_affinity().ok();
     schedule::set_personality(0).ok();
     nix::sys::prctl::set_timerslack(TIMER_SLACK).ok();
     nix::sys::prctl::set_thp_disable(false).ok();
@@ -90,7 +90,7 @@ pub(super) fn forget() -> Result<(), ProcessError> {
     }
 }
 
-fn limit(resource: Resource, soft: u64, hard: u64) {
+fn set_limit_best_effort(resource: Resource, soft: u64, hard: u64) {
     if setrlimit(resource, soft, hard).is_err()
         && let Ok((_, own)) = getrlimit(resource)
     {
@@ -100,8 +100,8 @@ fn limit(resource: Resource, soft: u64, hard: u64) {
 }
 
 /// Has a program's core dumps hold what is usual; in a /proc that can be trusted. A kernel without them has no such file.
-pub(super) fn forget_dump_filter() {
-    std::fs::write("/proc/self/coredump_filter", DUMPED).ok();
+pub(super) fn reset_coredump_filter() {
+    std::fs::write("/proc/self/coredump_filter", DEFAULT_COREDUMP_FILTER).ok();
 }
 
 /// Sets the out-of-memory score of this process, in a /proc that can be trusted; 0 unless another is asked for.

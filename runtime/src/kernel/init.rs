@@ -19,7 +19,7 @@ use nix::unistd::{Pid, getpid, setpgid, tcsetpgrp};
 use super::error::ProcessError;
 use super::pre_exec;
 use super::pre_exec::setup_error;
-use super::status::{Message, tell};
+use super::status::{Message, send_message};
 use super::{harden, process};
 use crate::kernel::sys::{self, Fork, signals};
 
@@ -49,36 +49,36 @@ pub(super) fn execute(program: &[CString], environment: &[CString], channel: Bor
 pub(crate) fn main(words: impl Iterator<Item = OsString>) -> i32 {
     // It was executed by way of a link, whose name it has.
     nix::sys::prctl::set_name(c"docker-init").ok();
-    let channel = sys::borrow(CHANNEL);
+    let channel = sys::borrow_fd(CHANNEL);
     let forked = signals::block_all().and_then(|()| sys::fork());
     let error = match forked {
         Ok(Fork::Parent(program)) => {
             // The parent reads until every copy of the channel is closed.
-            return if sys::close_all_but(&[]).is_ok() { mind(program) } else { 1 };
+            return if sys::close_all_but(&[]).is_ok() { supervise(program) } else { 1 };
         }
-        Ok(Fork::Child) => start(words),
+        Ok(Fork::Child) => exec_program(words),
         Err(error) => setup_error("cannot start the program: fork", error),
     };
-    tell(channel, &Message::Failed(error), None);
+    send_message(channel, &Message::Failed(error), None);
     1
 }
 
 /// Becomes the program, in a group of its own that has the terminal. Returns only the reason why it did not work.
-fn start(words: impl Iterator<Item = OsString>) -> ProcessError {
+fn exec_program(words: impl Iterator<Item = OsString>) -> ProcessError {
     if let Err(error) = setpgid(Pid::from_raw(0), Pid::from_raw(0)) {
         return setup_error("cannot start the program: setpgid", error);
     }
     // Without a terminal there is no foreground to be in.
-    tcsetpgrp(sys::borrow(0), getpid()).ok();
+    tcsetpgrp(sys::borrow_fd(0), getpid()).ok();
     sys::reset_signals();
     let arguments: Vec<CString> = words.skip(1).filter_map(|word| CString::new(word.into_vec()).ok()).collect();
     pre_exec::execute(&arguments, &harden::own_environment())
 }
 
 /// Hands signals on and reaps until the program has ended; the result is the program's exit code.
-fn mind(program: i32) -> i32 {
+fn supervise(program: i32) -> i32 {
     loop {
-        match signals::next() {
+        match signals::wait_for_signal() {
             Ok(libc::SIGCHLD) => {}
             // It may have ended meanwhile.
             Ok(signal) => _ = sys::kill(program, signal),

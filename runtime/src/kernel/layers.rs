@@ -25,7 +25,7 @@ pub struct Layers {
 
 /// The tree, as long as this lives.
 #[derive(Debug)]
-pub(crate) struct Shown {
+pub(crate) struct MountedLayers {
     path: PathBuf,
     place: PathBuf,
 }
@@ -33,9 +33,9 @@ pub(crate) struct Shown {
 impl Layers {
     /// Makes the tree available, at `place` if it has to be mounted. The caller needs its own mount namespace and
     /// working directory.
-    pub(crate) fn show(&self, place: &Path) -> io::Result<Shown> {
+    pub(crate) fn mount_read_only(&self, place: &Path) -> io::Result<MountedLayers> {
         fs::create_dir_all(place)?;
-        let mut shown = Shown { path: place.to_owned(), place: place.to_owned() };
+        let mut shown = MountedLayers { path: place.to_owned(), place: place.to_owned() };
         match self.names.as_slice() {
             [] => {}
             // Overlayfs wants two lower directories or an upper one.
@@ -56,14 +56,14 @@ impl Layers {
     }
 }
 
-impl Shown {
+impl MountedLayers {
     /// Where the tree is.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 }
 
-impl Drop for Shown {
+impl Drop for MountedLayers {
     fn drop(&mut self) {
         // Nothing is mounted there for a single-layer image; the detached unmount lets current users keep the tree. The
         // directory stays: removing it would also remove mounts on it in other mount namespaces.

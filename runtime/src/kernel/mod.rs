@@ -55,7 +55,9 @@ pub use self::subids::OwnIds;
 pub(crate) use cgroup::device_node;
 pub use config::*;
 pub use container::{Created, Stdio, create, delete, kill_all, start};
+#[allow(deprecated)]
 pub use descriptors::handed_over;
+pub use descriptors::inherited_sockets;
 pub use error::{KernelError, ProcessError, ProcessErrorKind, Result};
 pub use filesystem::remove_with_mounts;
 pub use host::check_host;
@@ -63,7 +65,7 @@ pub use layers::Layers;
 pub use lsm::{apparmor, selinux};
 pub(crate) use mounts::{mount_files, root_without_mounts};
 pub use skep_common::procfs::start_ticks as start_time;
-pub(crate) use spec::single_devices;
+pub(crate) use spec::expand_devices;
 #[expect(deprecated, reason = "kept for programs written against 0.1.0")]
 pub use sys::trim_stack;
 pub use sys::{share_heaps, trim_memory};

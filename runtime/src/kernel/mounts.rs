@@ -26,8 +26,8 @@ use skep_common::overlay;
 
 use super::config::{Device, FileBind, KernelConfig, MemoryFile, Mount, MountKind, Propagation, Rootfs, Shm};
 use super::error::{KernelError, Result};
-use super::filesystem::{mount_options, set_apart};
-use super::layers::{Layers, Shown};
+use super::filesystem::{mount_options, unshare_mounts};
+use super::layers::{Layers, MountedLayers};
 use super::secret_files::MemoryFiles;
 use super::subids::OwnIds;
 use super::walk::{Links, Missing, Root, descriptor_path, kind_of};
@@ -37,15 +37,15 @@ use crate::kernel::sys;
 pub(crate) const STAGE: &str = "/dev/.skep";
 
 /// The group that owns terminals, `tty` in most images.
-const TERMINALS: u32 = 5;
+const TTY_GID: u32 = 5;
 
 /// Docker's words for a directory that is to be mounted on a file, and the other way round.
-const OTHER_KIND: &str = "Are you trying to mount a directory onto a file (or vice-versa)? Check if the specified host path \
+const TYPE_MISMATCH_HINT: &str = "Are you trying to mount a directory onto a file (or vice-versa)? Check if the specified host path \
                           exists and is the expected type";
 
 /// A mount that waits at `stage` until the container's own file systems are there.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Late {
+pub(crate) struct DeferredMount {
     /// Path inside the container.
     pub(crate) stage: String,
     /// Path inside the container.
@@ -54,15 +54,15 @@ pub(crate) struct Late {
 
 /// The result of [`prepare`].
 #[derive(Debug)]
-pub(crate) struct Prepared {
+pub(crate) struct PreparedMounts {
     /// For the second stage.
-    pub(crate) late: Vec<Late>,
+    pub(crate) late: Vec<DeferredMount>,
     /// Handle for updating the files later; `None` if there are none.
     pub(crate) memory_files: Option<MemoryFiles>,
 }
 
 /// Mounts everything that does not depend on the container's namespaces.
-pub(crate) fn prepare(config: &KernelConfig) -> Result<Prepared> {
+pub(crate) fn prepare(config: &KernelConfig) -> Result<PreparedMounts> {
     mount_overlay(&config.rootfs)?;
     let merged = &config.rootfs.merged;
     let open = || Root::open(merged).map_err(|source| file_error("open", merged, source));
@@ -82,36 +82,36 @@ pub(crate) fn prepare(config: &KernelConfig) -> Result<Prepared> {
         bind(Path::new("/proc"), &merged.join("proc").display().to_string(), MsFlags::MS_BIND)?;
     }
 
-    let stage = Stage::make(merged, &config.rootfs.label)?;
+    let stage = Stage::create(merged, &config.rootfs.label)?;
     let mut late = Vec::new();
     let mut mounts: Vec<&Mount> = config.mounts.iter().collect();
     mounts.sort_by_key(|mount| depth(&mount.target));
     for (index, wanted) in mounts.into_iter().enumerate() {
         late.extend(match &wanted.kind {
             MountKind::Image { layers, subpath } => {
-                let shown = show_image(&config.rootfs, layers)?;
-                stage.place(&root, &of_image(wanted, &shown, subpath), index)?
+                let shown = mount_image(&config.rootfs, layers)?;
+                stage.add_mount(&root, &image_bind_mount(wanted, &shown, subpath), index)?
             }
-            MountKind::Bind { .. } | MountKind::Tmpfs { .. } => stage.place(&root, wanted, index)?,
+            MountKind::Bind { .. } | MountKind::Tmpfs { .. } => stage.add_mount(&root, wanted, index)?,
         });
     }
     for file in &config.files {
-        place_file(&root, file)?;
+        bind_file(&root, file)?;
     }
     if in_user_namespace() {
         for Device { source, target, .. } in &config.devices {
-            place_file(&root, &FileBind { source: source.clone(), target: target.clone(), read_only: false })?;
+            bind_file(&root, &FileBind { source: source.clone(), target: target.clone(), read_only: false })?;
         }
     }
     let memory_files = match config.memory_files.is_empty() {
         true => None,
-        false => Some(stage.place_memory_files(&root, config)?),
+        false => Some(stage.bind_memory_files(&root, config)?),
     };
     if late.is_empty() {
         stage.remove();
     }
     make_working_directory(&root, &config.process.cwd)?;
-    Ok(Prepared { late, memory_files })
+    Ok(PreparedMounts { late, memory_files })
 }
 
 /// Mounts the files of a container that does not run, with the directories and files that it is given, for a thread with a
@@ -125,8 +125,8 @@ pub(crate) fn mount_files(rootfs: &Rootfs, mounts: &[Mount]) -> Result<Root> {
         match &wanted.kind {
             MountKind::Bind { .. } => mount_source(&root, wanted)?,
             MountKind::Image { layers, subpath } => {
-                let shown = show_image(rootfs, layers)?;
-                mount_source(&root, &of_image(wanted, &shown, subpath))?;
+                let shown = mount_image(rootfs, layers)?;
+                mount_source(&root, &image_bind_mount(wanted, &shown, subpath))?;
             }
             MountKind::Tmpfs { .. } => {}
         }
@@ -154,18 +154,18 @@ fn mount_source(root: &Root, wanted: &Mount) -> Result<()> {
 }
 
 /// A temporary mount point, used while a container is created.
-pub(super) fn aside(rootfs: &Rootfs) -> PathBuf {
+pub(super) fn run_blocking(rootfs: &Rootfs) -> PathBuf {
     rootfs.merged.with_file_name("image")
 }
 
 /// Mounts an image's files temporarily, so that they can be bind-mounted.
-pub(super) fn show_image(rootfs: &Rootfs, layers: &Layers) -> Result<Shown> {
-    let place = aside(rootfs);
-    layers.show(&place).map_err(|source| KernelError::Overlay { path: place.clone(), source })
+pub(super) fn mount_image(rootfs: &Rootfs, layers: &Layers) -> Result<MountedLayers> {
+    let place = run_blocking(rootfs);
+    layers.mount_read_only(&place).map_err(|source| KernelError::Overlay { path: place.clone(), source })
 }
 
 /// Converts an image mount to a bind mount of the directory where the image is mounted.
-fn of_image(wanted: &Mount, shown: &Shown, subpath: &str) -> Mount {
+fn image_bind_mount(wanted: &Mount, shown: &MountedLayers, subpath: &str) -> Mount {
     let kind = MountKind::Bind {
         source: shown.path().to_owned(),
         subpath: subpath.to_owned(),
@@ -187,16 +187,16 @@ pub(crate) fn root_without_mounts(namespace: &File, ids: Option<OwnIds>) -> io::
     if ids.is_some() {
         // A copy of the namespace would belong to another user namespace, where submounts are locked and cannot be left
         // out.
-        return Ok(Root::of(sys::mount_api::copy_mounts(c"/", false)?).shown_by(ids));
+        return Ok(Root::from_fd(sys::mount_api::clone_tree(c"/", false)?).with_id_map(ids));
     }
-    set_apart()?;
+    unshare_mounts()?;
     // Onto a directory that every container has; there is nothing below it then but what the root itself holds.
     mount(Some("/"), "/proc", None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
     Root::open(Path::new("/proc"))
 }
 
 /// Takes the tree of [`prepare`] down in this mount namespace. Nothing mounted is no error.
-pub(crate) fn take_down(rootfs: &Rootfs) -> Result<()> {
+pub(crate) fn unmount_rootfs(rootfs: &Rootfs) -> Result<()> {
     // Once for each time it was mounted; the number is a bound against endless repetition.
     for _ in 0..64 {
         match umount2(&rootfs.merged, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
@@ -259,7 +259,7 @@ pub(super) fn mount_overlay(rootfs: &Rootfs) -> Result<()> {
     }
     // Relative names make room for some hundred layers in the one page of options there is.
     std::env::set_current_dir(&rootfs.lower_base).map_err(|source| file_error("enter", &rootfs.lower_base, source))?;
-    let mounted = mount_with(rootfs, &labelled(&options, &rootfs.label));
+    let mounted = mount_overlay_with_options(rootfs, &with_selinux_label(&options, &rootfs.label));
     std::env::set_current_dir("/").map_err(|source| file_error("enter", Path::new("/"), source))?;
     mounted.map_err(|error| KernelError::Overlay { path: rootfs.merged.clone(), source: overlay_error(error) })
 }
@@ -275,7 +275,7 @@ pub(super) fn overlay_error(error: nix::Error) -> io::Error {
 }
 
 /// The options of a file system whose files all have the container's label.
-pub(super) fn labelled(options: &str, label: &str) -> String {
+pub(super) fn with_selinux_label(options: &str, label: &str) -> String {
     match (options, label) {
         (_, "") => options.to_owned(),
         ("", _) => format!("context=\"{label}\""),
@@ -283,7 +283,7 @@ pub(super) fn labelled(options: &str, label: &str) -> String {
     }
 }
 
-fn mount_with(rootfs: &Rootfs, options: &str) -> nix::Result<()> {
+fn mount_overlay_with_options(rootfs: &Rootfs, options: &str) -> nix::Result<()> {
     let overlay =
         |options: &str| mount(Some("overlay"), &rootfs.merged, Some("overlay"), MsFlags::empty(), Some(options));
     // Left by an earlier volatile mount, and forbids the next one: after a crash of the machine
@@ -338,7 +338,7 @@ fn mount_dev(config: &KernelConfig) -> Result<()> {
     let dev = config.rootfs.merged.join("dev");
     let target = |name: &str| dev.join(name).display().to_string();
     let file_system = |kind: &str, path: &str, flags: MsFlags, options: &str| {
-        let options = labelled(options, &config.rootfs.label);
+        let options = with_selinux_label(options, &config.rootfs.label);
         mount(Some(kind), path, Some(kind), flags, Some(options.as_str())).map_err(mount_error(kind, path))
     };
     let quiet = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
@@ -350,8 +350,8 @@ fn mount_dev(config: &KernelConfig) -> Result<()> {
         std::fs::create_dir(&path).map_err(|source| file_error("create", &path, source))?;
     }
     let mut terminals = "newinstance,ptmxmode=0666,mode=0620".to_owned();
-    if IdMap::of_groups().contains(TERMINALS) {
-        terminals.push_str(&format!(",gid={TERMINALS}"));
+    if IdMap::of_groups().contains(TTY_GID) {
+        terminals.push_str(&format!(",gid={TTY_GID}"));
     }
     file_system("devpts", &target("pts"), quiet, &terminals)?;
     match &config.shm {
@@ -393,7 +393,7 @@ struct Stage {
 }
 
 impl Stage {
-    fn make(merged: &Path, label: &str) -> Result<Self> {
+    fn create(merged: &Path, label: &str) -> Result<Self> {
         let path = merged.join(STAGE.trim_start_matches('/'));
         DirBuilder::new().mode(0o700).create(&path).map_err(|source| file_error("create", &path, source))?;
         Ok(Self { path, label: label.to_owned() })
@@ -405,19 +405,19 @@ impl Stage {
         }
     }
 
-    fn place(&self, root: &Root, wanted: &Mount, index: usize) -> Result<Option<Late>> {
+    fn add_mount(&self, root: &Root, wanted: &Mount, index: usize) -> Result<Option<DeferredMount>> {
         let target = wanted.target.as_str();
         check_target(target)?;
         match &wanted.kind {
             MountKind::Tmpfs { options } => {
                 let (mut flags, data) = tmpfs_options(options);
-                let data = labelled(&data, &self.label);
+                let data = with_selinux_label(&data, &self.label);
                 flags.set(MsFlags::MS_RDONLY, wanted.read_only || flags.contains(MsFlags::MS_RDONLY));
-                if waits(target) {
-                    let stage = self.entry(index, SFlag::S_IFDIR)?;
+                if is_deferred_target(target) {
+                    let stage = self.create_entry(index, SFlag::S_IFDIR)?;
                     mount(Some("tmpfs"), &stage, Some("tmpfs"), flags, Some(data.as_str()))
                         .map_err(mount_error("tmpfs", target))?;
-                    return Ok(Some(late(index, target)));
+                    return Ok(Some(deferred_mount(index, target)));
                 }
                 let fd = walk_target(root, target, Missing::MakeDirectory)?;
                 let path = descriptor_path(&fd);
@@ -430,8 +430,8 @@ impl Stage {
             }
             MountKind::Bind { source, .. } => {
                 let (stage, kind) = self.stage_bind(wanted, source, index)?;
-                if waits(target) {
-                    return Ok(Some(late(index, target)));
+                if is_deferred_target(target) {
+                    return Ok(Some(deferred_mount(index, target)));
                 }
                 let missing = match kind {
                     SFlag::S_IFDIR => Missing::MakeDirectory,
@@ -449,12 +449,12 @@ impl Stage {
 
     /// Creates the in-memory files on a new tmpfs and binds them at their targets. The tmpfs is freed with its last
     /// reference.
-    fn place_memory_files(&self, root: &Root, config: &KernelConfig) -> Result<MemoryFiles> {
+    fn bind_memory_files(&self, root: &Root, config: &KernelConfig) -> Result<MemoryFiles> {
         let directory = self.path.join("memory");
         let files = mount_memory_files(&directory, &config.memory_files, config)?;
         for (index, file) in config.memory_files.iter().enumerate() {
             let source = directory.join(index.to_string());
-            place_file(root, &FileBind { source, target: file.target.clone(), read_only: true })?;
+            bind_file(root, &FileBind { source, target: file.target.clone(), read_only: true })?;
         }
         umount2(&directory, MntFlags::MNT_DETACH).map_err(|error| file_error("unmount", &directory, error.into()))?;
         self.remove_entry(&directory, SFlag::S_IFDIR);
@@ -469,7 +469,7 @@ impl Stage {
             return Err(KernelError::Config(format!("{} is not a bind mount", wanted.target)));
         };
         let (fd, kind) = open_source(source, subpath)?;
-        let stage = self.entry(index, kind)?;
+        let stage = self.create_entry(index, kind)?;
         let stage_path = stage.display().to_string();
         let mut flags = MsFlags::MS_BIND;
         flags.set(MsFlags::MS_REC, *recursive);
@@ -487,7 +487,7 @@ impl Stage {
         Ok((stage, kind))
     }
 
-    fn entry(&self, index: usize, kind: SFlag) -> Result<PathBuf> {
+    fn create_entry(&self, index: usize, kind: SFlag) -> Result<PathBuf> {
         let path = self.path.join(index.to_string());
         let made = match kind {
             SFlag::S_IFDIR => std::fs::create_dir(&path),
@@ -514,7 +514,7 @@ pub(super) fn mount_memory_files(directory: &Path, files: &[MemoryFile], config:
     std::fs::create_dir_all(directory).map_err(failed("create"))?;
     // A file's mode says whether it is a program: stacks bring their entrypoints as configs.
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    let options = labelled("mode=700", &config.rootfs.label);
+    let options = with_selinux_label("mode=700", &config.rootfs.label);
     mount(Some("tmpfs"), directory, Some("tmpfs"), flags, Some(options.as_str()))
         .map_err(mount_error("tmpfs", &directory.display().to_string()))?;
     let made = MemoryFiles::open(directory).map_err(failed("open"))?;
@@ -522,13 +522,13 @@ pub(super) fn mount_memory_files(directory: &Path, files: &[MemoryFile], config:
     Ok(made)
 }
 
-fn late(index: usize, target: &str) -> Late {
-    Late { stage: format!("{STAGE}/{index}"), target: target.to_owned() }
+fn deferred_mount(index: usize, target: &str) -> DeferredMount {
+    DeferredMount { stage: format!("{STAGE}/{index}"), target: target.to_owned() }
 }
 
 /// Targets below file systems that are only mounted inside, and `/dev`, into which libcontainer
 /// still puts device nodes.
-fn waits(target: &str) -> bool {
+fn is_deferred_target(target: &str) -> bool {
     let clean: Vec<&str> = target.split('/').filter(|part| !part.is_empty() && *part != ".").collect();
     matches!(clean.as_slice(), ["sys", ..] | ["dev"])
 }
@@ -556,21 +556,21 @@ pub(super) fn check_target(target: &str) -> Result<()> {
 pub(super) fn find_target(root: &Root, target: &str, links: Links, missing: Missing) -> io::Result<OwnedFd> {
     let found = root.walk(target, links, missing)?;
     let place = root.path_of(&found)?;
-    if !can_be_covered(&place, target) {
+    if !is_safe_target(&place, target) {
         return Err(io::Error::other(format!("it resolves to {}, where nothing can be mounted", place.display())));
     }
     let is_directory = kind_of(&fstat(&found)?) == SFlag::S_IFDIR;
     match missing {
         // The kernel only says that something is invalid.
-        Missing::MakeDirectory if !is_directory => Err(io::Error::other(OTHER_KIND)),
-        Missing::MakeFile if is_directory => Err(io::Error::other(OTHER_KIND)),
+        Missing::MakeDirectory if !is_directory => Err(io::Error::other(TYPE_MISMATCH_HINT)),
+        Missing::MakeFile if is_directory => Err(io::Error::other(TYPE_MISMATCH_HINT)),
         Missing::Fail | Missing::MakeDirectory | Missing::MakeFile => Ok(found),
     }
 }
 
 /// A process reopens its descriptors through /proc, and staged mounts are found by a path that crosses the root and
 /// `/dev`. `/dev` can be replaced, but only if it is named directly: that mount is then done last.
-fn can_be_covered(place: &Path, target: &str) -> bool {
+fn is_safe_target(place: &Path, target: &str) -> bool {
     let is_dev_by_chance = place == Path::new("/dev") && place != Path::new(target);
     !is_dev_by_chance && place != Path::new("/") && !place.starts_with("/proc") && !place.starts_with(STAGE)
 }
@@ -582,7 +582,7 @@ fn walk_target(root: &Root, target: &str, missing: Missing) -> Result<OwnedFd> {
     })
 }
 
-fn place_file(root: &Root, file: &FileBind) -> Result<()> {
+fn bind_file(root: &Root, file: &FileBind) -> Result<()> {
     check_target(&file.target)?;
     let source_error = |source: io::Error| KernelError::MountSource { path: file.source.clone(), source };
     let source = open(&file.source, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())
@@ -614,7 +614,7 @@ pub(super) fn remount(path: &str, add: MsFlags, recursive: bool) -> Result<()> {
     };
     let below = points.iter().map(String::as_str).filter(|point| Path::new(point) != top.as_path());
     for each in std::iter::once(path).chain(below) {
-        let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | add | present_flags(each);
+        let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | add | current_mount_flags(each);
         match mount(None::<&str>, each, None::<&str>, flags, None::<&str>) {
             // Another mount covers it: only a process that could change its flags anyway can reach it.
             Err(Errno::ENOENT | Errno::ENOTDIR | Errno::EINVAL) if has_cover(each) => {}
@@ -628,11 +628,11 @@ pub(super) fn remount(path: &str, add: MsFlags, recursive: bool) -> Result<()> {
 /// servers.
 fn make_all_read_only(path: &str) -> io::Result<()> {
     let top = open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
-    sys::mount_api::change(top.as_fd(), true, (libc::MOUNT_ATTR_RDONLY, 0), None)
+    sys::mount_api::set_attributes(top.as_fd(), true, (libc::MOUNT_ATTR_RDONLY, 0), None)
 }
 
 /// A remount would otherwise clear what the source's file system was mounted with.
-pub(crate) fn present_flags(path: &str) -> MsFlags {
+pub(crate) fn current_mount_flags(path: &str) -> MsFlags {
     let Ok(status) = statvfs(path) else {
         return MsFlags::empty();
     };
@@ -722,19 +722,24 @@ mod tests {
         for good in ["/a", "/dev", "/sys/fs/cgroup", "/process", "/data/proc"] {
             check_target(good).unwrap();
         }
-        assert!(waits("/sys/fs/cgroup") && waits("//dev/") && !waits("/dev/shm") && !waits("/system"));
+        assert!(
+            is_deferred_target("/sys/fs/cgroup")
+                && is_deferred_target("//dev/")
+                && !is_deferred_target("/dev/shm")
+                && !is_deferred_target("/system")
+        );
     }
 
     #[test]
     fn links_lead_no_mount_over_what_others_go_by() {
         for bad in ["/", "/proc", "/proc/1", "/dev", "/dev/.skep", "/dev/.skep/0"] {
-            assert!(!can_be_covered(Path::new(bad), "/data"), "{bad}");
+            assert!(!is_safe_target(Path::new(bad), "/data"), "{bad}");
         }
-        assert!(!can_be_covered(Path::new(STAGE), STAGE));
+        assert!(!is_safe_target(Path::new(STAGE), STAGE));
         for good in ["/run", "/dev/shm", "/dev/.skeps", "/process", "/data/proc"] {
-            assert!(can_be_covered(Path::new(good), "/data"), "{good}");
+            assert!(is_safe_target(Path::new(good), "/data"), "{good}");
         }
-        assert!(can_be_covered(Path::new("/dev"), "//dev/"));
+        assert!(is_safe_target(Path::new("/dev"), "//dev/"));
     }
 
     /// Who is given all of the host to read, as its monitors are, gets these, too.
@@ -743,7 +748,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let top = directory.path().canonicalize().unwrap();
         let apart = std::thread::spawn(move || {
-            set_apart().unwrap();
+            unshare_mounts().unwrap();
             for place in [top.clone(), top.join("a/covered"), top.join("a")] {
                 std::fs::create_dir_all(&place).unwrap();
                 mount(Some("tmpfs"), &place, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
@@ -762,7 +767,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let top = directory.path().canonicalize().unwrap();
         let apart = std::thread::spawn(move || {
-            set_apart().unwrap();
+            unshare_mounts().unwrap();
             for place in ["lent/a/covered", "lent/a", "root/host/earlier"].map(|place| top.join(place)) {
                 std::fs::create_dir_all(&place).unwrap();
                 mount(Some("tmpfs"), &place, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();

@@ -18,7 +18,7 @@ use nix::sys::stat::{Mode, SFlag, fstat, lstat, makedev, stat};
 use super::cgroup::Layout;
 use super::config::DeviceNode;
 use super::error::ProcessError;
-use super::mounts::{Late, STAGE, find_target, labelled, present_flags, remount};
+use super::mounts::{DeferredMount, STAGE, current_mount_flags, find_target, remount, with_selinux_label};
 use super::pre_exec::setup_error;
 use super::propagation::Peer;
 use super::user::Identity;
@@ -28,12 +28,12 @@ use crate::error_chain::DisplayChain;
 /// Where a container has its cgroups.
 const CGROUPS: &str = "/sys/fs/cgroup";
 /// Where a file system of the kernel's is put before it takes the place of the host's.
-const RENEWED: &str = "/dev/.skep-renewed";
+const REPLACEMENT_STAGE: &str = "/dev/.skep-renewed";
 
 /// What the second stage has to do, decided outside.
 #[derive(Debug, Clone)]
-pub(crate) struct Inside {
-    pub(crate) late: Vec<Late>,
+pub(crate) struct PostPivotConfig {
+    pub(crate) late: Vec<DeferredMount>,
     pub(crate) cgroups: Layout,
     pub(crate) masked_paths: Vec<String>,
     pub(crate) read_only_paths: Vec<String>,
@@ -55,39 +55,40 @@ pub(crate) struct Inside {
     pub(crate) peers: Vec<Peer>,
 }
 
-pub(super) fn quiet() -> MsFlags {
+pub(super) fn hardened_flags() -> MsFlags {
     MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC | MsFlags::MS_NODEV
 }
 
-fn fail(what: &str) -> impl FnOnce(nix::Error) -> ProcessError {
+fn mount_failure(what: &str) -> impl FnOnce(nix::Error) -> ProcessError {
     let what = what.to_owned();
     move |error| setup_error(&format!("cannot mount {what}"), error.desc())
 }
 
-fn file_system(kind: &str, path: &str, flags: MsFlags, data: &str) -> Result<(), ProcessError> {
-    mount(Some(kind), path, Some(kind), flags, Some(data)).map_err(fail(&format!("{kind} on {path}")))
+fn mount_file_system(kind: &str, path: &str, flags: MsFlags, data: &str) -> Result<(), ProcessError> {
+    mount(Some(kind), path, Some(kind), flags, Some(data)).map_err(mount_failure(&format!("{kind} on {path}")))
 }
 
 /// Mounts everything. `/dev` itself, if the user replaces it, comes with [`finish`].
-pub(crate) fn mount_all(inside: &Inside) -> Result<(), ProcessError> {
-    let mut sys_flags = quiet();
+pub(crate) fn mount_all(inside: &PostPivotConfig) -> Result<(), ProcessError> {
+    let mut sys_flags = hardened_flags();
     sys_flags.set(MsFlags::MS_RDONLY, !inside.writable_kernel);
     if inside.of_user {
-        renew("proc", "/proc", quiet())?;
-        renew("sysfs", "/sys", sys_flags)?;
+        replace_host_mount("proc", "/proc", hardened_flags())?;
+        replace_host_mount("sysfs", "/sys", sys_flags)?;
     } else {
         if inside.borrowed_proc {
-            umount2("/proc", MntFlags::MNT_DETACH).map_err(fail("/proc (unmounting the host's)"))?;
+            umount2("/proc", MntFlags::MNT_DETACH).map_err(mount_failure("/proc (unmounting the host's)"))?;
         }
-        file_system("proc", "/proc", quiet(), "")?;
-        file_system("sysfs", "/sys", sys_flags, "")?;
+        mount_file_system("proc", "/proc", hardened_flags(), "")?;
+        mount_file_system("sysfs", "/sys", sys_flags, "")?;
     }
     // Of a namespace that is the host's, a user gets neither message queues nor cgroups.
     let unless_hosts = |mounted: Result<(), ProcessError>| if inside.of_user { Ok(()) } else { mounted };
     if !inside.own_mqueue {
-        let labelled = file_system("mqueue", "/dev/mqueue", quiet(), &labelled("", &inside.label));
+        let labelled =
+            mount_file_system("mqueue", "/dev/mqueue", hardened_flags(), &with_selinux_label("", &inside.label));
         // Not every kernel labels this one.
-        unless_hosts(labelled.or_else(|_| file_system("mqueue", "/dev/mqueue", quiet(), "")))?;
+        unless_hosts(labelled.or_else(|_| mount_file_system("mqueue", "/dev/mqueue", hardened_flags(), "")))?;
     }
     let replaced = inside
         .late
@@ -111,26 +112,29 @@ pub(crate) fn mount_all(inside: &Inside) -> Result<(), ProcessError> {
 /// Replaces the host's bind-mounted proc or sysfs with a fresh one; the kernel allows that only while the host's is
 /// visible. If the fresh one would show the host's network or processes anyway, the kernel refuses it and the host's
 /// stays.
-fn renew(kind: &str, path: &str, flags: MsFlags) -> Result<(), ProcessError> {
-    std::fs::create_dir(RENEWED).map_err(|error| setup_error(&format!("cannot create {RENEWED}"), error))?;
-    match mount(Some(kind), RENEWED, Some(kind), flags, None::<&str>) {
+fn replace_host_mount(kind: &str, path: &str, flags: MsFlags) -> Result<(), ProcessError> {
+    std::fs::create_dir(REPLACEMENT_STAGE)
+        .map_err(|error| setup_error(&format!("cannot create {REPLACEMENT_STAGE}"), error))?;
+    match mount(Some(kind), REPLACEMENT_STAGE, Some(kind), flags, None::<&str>) {
         Ok(()) => {
-            umount2(path, MntFlags::MNT_DETACH).map_err(fail(&format!("{path} (unmounting the host's)")))?;
-            mount(Some(RENEWED), path, None::<&str>, MsFlags::MS_MOVE, None::<&str>).map_err(fail(path))?;
+            umount2(path, MntFlags::MNT_DETACH).map_err(mount_failure(&format!("{path} (unmounting the host's)")))?;
+            mount(Some(REPLACEMENT_STAGE), path, None::<&str>, MsFlags::MS_MOVE, None::<&str>)
+                .map_err(mount_failure(path))?;
         }
         Err(Errno::EPERM) => {
             let protected = remount(path, flags, false);
             protected
                 .map_err(|error| setup_error(&format!("cannot protect the host's {path}"), DisplayChain(&error)))?;
         }
-        Err(error) => return Err(fail(&format!("{kind} on {path}"))(error)),
+        Err(error) => return Err(mount_failure(&format!("{kind} on {path}"))(error)),
     }
-    std::fs::remove_dir(RENEWED).map_err(|error| setup_error(&format!("cannot remove {RENEWED}"), error))
+    std::fs::remove_dir(REPLACEMENT_STAGE)
+        .map_err(|error| setup_error(&format!("cannot remove {REPLACEMENT_STAGE}"), error))
 }
 
 /// Gives the device nodes without a specified owner to the container's user. Call before [`finish`]: after it, `/dev`
 /// may be the host's.
-pub(crate) fn give_devices(inside: &Inside, identity: &Identity) -> Result<(), ProcessError> {
+pub(crate) fn chown_devices(inside: &PostPivotConfig, identity: &Identity) -> Result<(), ProcessError> {
     let Ok(own) = stat("/dev") else { return Ok(()) };
     for node in inside.device_nodes.iter().filter(|node| node.uid.is_none() || node.gid.is_none()) {
         // A user's mount may have taken its place, too.
@@ -145,7 +149,7 @@ pub(crate) fn give_devices(inside: &Inside, identity: &Identity) -> Result<(), P
 }
 
 /// The last mount: after it, nothing of ours is left in `/dev` but what the user wanted there.
-pub(crate) fn finish(inside: &Inside) -> Result<(), ProcessError> {
+pub(crate) fn finish(inside: &PostPivotConfig) -> Result<(), ProcessError> {
     if inside.late.is_empty() {
         return Ok(());
     }
@@ -167,11 +171,11 @@ pub(crate) fn finish(inside: &Inside) -> Result<(), ProcessError> {
     }
 }
 
-fn is_dev(late: &Late) -> bool {
+fn is_dev(late: &DeferredMount) -> bool {
     late.target.trim_matches('/') == "dev"
 }
 
-fn move_late(late: &Late) -> Result<(), ProcessError> {
+fn move_late(late: &DeferredMount) -> Result<(), ProcessError> {
     let missing = match std::fs::metadata(&late.stage) {
         Ok(metadata) if metadata.is_dir() => Missing::MakeDirectory,
         _ => Missing::MakeFile,
@@ -179,21 +183,21 @@ fn move_late(late: &Late) -> Result<(), ProcessError> {
     let open = || find_target(&Root::open(Path::new("/"))?, &late.target, Links::Follow, missing);
     let target = open().map_err(|error| setup_error(&format!("cannot mount on {}", late.target), error))?;
     mount(Some(late.stage.as_str()), descriptor_path(&target).as_str(), None::<&str>, MsFlags::MS_MOVE, None::<&str>)
-        .map_err(fail(&late.target))
+        .map_err(mount_failure(&late.target))
 }
 
 /// Mounts the hierarchies of the cgroup namespace that this process is in on or below the directory `base`.
 pub(super) fn mount_cgroups(base: &str, layout: &Layout, writable: bool) -> Result<(), ProcessError> {
-    let mut flags = quiet() | MsFlags::MS_RELATIME;
+    let mut flags = hardened_flags() | MsFlags::MS_RELATIME;
     flags.set(MsFlags::MS_RDONLY, !writable);
     match layout {
-        Layout::Unified => file_system("cgroup2", base, flags, ""),
+        Layout::Unified => mount_file_system("cgroup2", base, flags, ""),
         Layout::Legacy(hierarchies) => {
-            file_system("tmpfs", base, quiet(), "mode=755,size=64k")?;
+            mount_file_system("tmpfs", base, hardened_flags(), "mode=755,size=64k")?;
             for hierarchy in hierarchies {
                 let path = format!("{base}/{}", hierarchy.directory);
                 std::fs::create_dir(&path).map_err(|error| setup_error(&path, error))?;
-                file_system("cgroup", &path, flags, &hierarchy.options)?;
+                mount_file_system("cgroup", &path, flags, &hierarchy.options)?;
                 let controllers = hierarchy.directory.split(',');
                 for controller in controllers.filter(|name| *name != hierarchy.directory) {
                     symlink(&hierarchy.directory, format!("{base}/{controller}"))
@@ -203,8 +207,8 @@ pub(super) fn mount_cgroups(base: &str, layout: &Layout, writable: bool) -> Resu
             if writable {
                 return Ok(());
             }
-            let flags = quiet() | MsFlags::MS_RDONLY | MsFlags::MS_REMOUNT;
-            mount(None::<&str>, base, None::<&str>, flags, Some("mode=755,size=64k")).map_err(fail(base))
+            let flags = hardened_flags() | MsFlags::MS_RDONLY | MsFlags::MS_REMOUNT;
+            mount(None::<&str>, base, None::<&str>, flags, Some("mode=755,size=64k")).map_err(mount_failure(base))
         }
     }
 }
@@ -220,7 +224,7 @@ pub(super) fn set_sysctl(name: &str, value: &str) -> Result<(), ProcessError> {
 }
 
 /// A path of the kernel's own file systems is taken as it is; any other is walked.
-fn existing(path: &str) -> Result<Option<(String, Option<OwnedFd>)>, ProcessError> {
+fn resolve_existing(path: &str) -> Result<Option<(String, Option<OwnedFd>)>, ProcessError> {
     if path.starts_with("/proc/") || path.starts_with("/sys/") {
         return Ok(Some((path.to_owned(), None)));
     }
@@ -233,7 +237,7 @@ fn existing(path: &str) -> Result<Option<(String, Option<OwnedFd>)>, ProcessErro
 }
 
 pub(super) fn make_read_only(path: &str) -> Result<(), ProcessError> {
-    let Some((target, _fd)) = existing(path)? else {
+    let Some((target, _fd)) = resolve_existing(path)? else {
         return Ok(());
     };
     let result =
@@ -241,11 +245,11 @@ pub(super) fn make_read_only(path: &str) -> Result<(), ProcessError> {
     match result {
         Ok(()) => {}
         Err(nix::Error::ENOENT) => return Ok(()),
-        Err(error) => return Err(fail(path)(error)),
+        Err(error) => return Err(mount_failure(path)(error)),
     }
     // Found again by its path, since a descriptor still shows what is below the new mount.
-    let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | present_flags(path);
-    mount(None::<&str>, path, None::<&str>, flags, None::<&str>).map_err(fail(path))
+    let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | current_mount_flags(path);
+    mount(None::<&str>, path, None::<&str>, flags, None::<&str>).map_err(mount_failure(path))
 }
 
 /// Hides files behind /dev/null and directories behind one empty, read-only tmpfs.
@@ -257,21 +261,21 @@ pub(super) fn mask(paths: &[String]) -> Result<(), ProcessError> {
     let null_path = descriptor_path(&null);
     let mut empty: Option<String> = None;
     for path in paths {
-        let Some((target, _fd)) = existing(path)? else {
+        let Some((target, _fd)) = resolve_existing(path)? else {
             continue;
         };
         let bind = |source: &str| mount(Some(source), target.as_str(), None::<&str>, MsFlags::MS_BIND, None::<&str>);
         match bind(&null_path) {
             Ok(()) | Err(nix::Error::ENOENT) => {}
             Err(nix::Error::ENOTDIR) => match &empty {
-                Some(source) => bind(source).map_err(fail(path))?,
+                Some(source) => bind(source).map_err(mount_failure(path))?,
                 None => {
-                    let flags = MsFlags::MS_RDONLY | quiet();
-                    file_system("tmpfs", &target, flags, "size=0k,nr_inodes=2")?;
+                    let flags = MsFlags::MS_RDONLY | hardened_flags();
+                    mount_file_system("tmpfs", &target, flags, "size=0k,nr_inodes=2")?;
                     empty = Some(path.clone());
                 }
             },
-            Err(error) => return Err(fail(path)(error)),
+            Err(error) => return Err(mount_failure(path)(error)),
         }
     }
     Ok(())

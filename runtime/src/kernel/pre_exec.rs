@@ -23,7 +23,7 @@ use super::config::{Process, Ulimit, User};
 use super::error::{KernelError, ProcessError, ProcessErrorKind, Result};
 use super::lsm::Confinement;
 use super::seccomp::Agent;
-use super::status::{Step, ask};
+use super::status::{Step, report_step_and_wait};
 use super::user::Identity;
 use super::{inherited, init};
 use crate::kernel::sys::schedule::{self, MemoryPolicy, Scheduling};
@@ -41,7 +41,7 @@ pub(crate) struct Plan {
     pub(crate) working_directory: String,
     pub(crate) user: User,
     pub(crate) capabilities: Grant,
-    pub(crate) treatment: Treatment,
+    pub(crate) treatment: ProcessAttributes,
     /// The descriptors above the standard streams that are the program's.
     pub(crate) more_files: Vec<RawFd>,
     no_new_privileges: bool,
@@ -65,7 +65,7 @@ pub(crate) struct Plan {
 
 /// How the kernel is to treat the program and all that it starts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Treatment {
+pub(crate) struct ProcessAttributes {
     pub(crate) scheduling: Option<Scheduling>,
     /// Class and priority.
     pub(crate) io_priority: Option<(u32, u32)>,
@@ -106,12 +106,12 @@ impl Plan {
         let environment = c_strings(&process.env)?;
         Ok(Self {
             arguments: c_strings(&process.args)?,
-            add_home: value_of(&environment, "HOME").is_none_or(str::is_empty),
+            add_home: env_value(&environment, "HOME").is_none_or(str::is_empty),
             environment,
             working_directory: process.cwd.clone(),
             user: process.user.clone(),
             capabilities: Grant::ToRoot(capabilities::available(&process.capabilities, privileged, warnings)?),
-            treatment: Treatment::default(),
+            treatment: ProcessAttributes::default(),
             more_files: Vec::new(),
             no_new_privileges: process.no_new_privileges,
             filter,
@@ -119,7 +119,7 @@ impl Plan {
             agent: None,
             confinement,
             forgets_starter: true,
-            limits: limits(&process.rlimits, warnings)?,
+            limits: resolve_limits(&process.rlimits, warnings)?,
             umask: process.umask.unwrap_or(0o022) & 0o777,
             keeps_groups: IdMap::of_groups().is_single(),
             oom_score_adj: process.oom_score_adj,
@@ -130,17 +130,17 @@ impl Plan {
 
     /// What has to stay open until [`run`] is called.
     pub(crate) fn confinement(&self) -> Option<BorrowedFd<'_>> {
-        self.confinement.as_ref().map(Confinement::processes)
+        self.confinement.as_ref().map(Confinement::proc_fd)
     }
 
     /// The descriptors above the standard streams that are the program's.
     pub(crate) fn own_files(&self) -> impl Iterator<Item = BorrowedFd<'static>> + '_ {
-        self.more_files.iter().copied().map(sys::borrow)
+        self.more_files.iter().copied().map(sys::borrow_fd)
     }
 }
 
 /// The value of a variable; the last of several counts.
-fn value_of<'a>(environment: &'a [CString], name: &str) -> Option<&'a str> {
+fn env_value<'a>(environment: &'a [CString], name: &str) -> Option<&'a str> {
     environment.iter().rev().find_map(|entry| entry.to_str().ok()?.strip_prefix(name)?.strip_prefix('='))
 }
 
@@ -152,7 +152,7 @@ fn c_strings(strings: &[String]) -> Result<Vec<CString>> {
 }
 
 /// Without CAP_SYS_RESOURCE, which a user namespace cannot give, a hard limit cannot be raised above our own.
-fn limits(wanted: &[Ulimit], warnings: &mut Vec<String>) -> Result<Vec<Limit>> {
+fn resolve_limits(wanted: &[Ulimit], warnings: &mut Vec<String>) -> Result<Vec<Limit>> {
     let may_raise = capabilities::has(capabilities::SYS_RESOURCE) && !in_user_namespace();
     let mut limits: Vec<Limit> = Vec::with_capacity(wanted.len());
     for limit in wanted {
@@ -219,7 +219,7 @@ pub(crate) fn raise_limits(plan: &Plan) -> Result<(), ProcessError> {
 }
 
 /// Makes these the standard streams, if there are some.
-pub(crate) fn take_streams(streams: Option<[OwnedFd; 3]>) -> Result<(), ProcessError> {
+pub(crate) fn set_standard_streams(streams: Option<[OwnedFd; 3]>) -> Result<(), ProcessError> {
     let mut streams = (0..).zip(streams.into_iter().flatten());
     streams
         .try_for_each(|(number, stream)| sys::dup_onto(stream.as_fd(), number))
@@ -228,10 +228,10 @@ pub(crate) fn take_streams(streams: Option<[OwnedFd; 3]>) -> Result<(), ProcessE
 
 /// Drops the host privileges that the pre-exec setup does not need. Processes in the container's PID namespace may be
 /// allowed to trace this one, and would gain its privileges.
-pub(crate) fn travel_light(plan: &Plan) -> Result<(), ProcessError> {
+pub(crate) fn drop_host_privileges(plan: &Plan) -> Result<(), ProcessError> {
     let loads_as_root = plan.filter.is_some() && !plan.no_new_privileges;
     let more = loads_as_root.then_some(capabilities::SYS_ADMIN);
-    capabilities::travel_light(&plan.capabilities.for_user(0), more)
+    capabilities::drop_unneeded(&plan.capabilities.for_user(0), more)
         .map_err(|error| setup_error("cannot drop capabilities", error))
 }
 
@@ -276,7 +276,7 @@ pub(crate) fn prepare(
         confinement.enter().map_err(|error| setup_error("cannot confine the program", error))?;
     }
     if let Some(terminal) = terminal {
-        attach(&terminal).map_err(|error| setup_error("cannot set up the terminal", error))?;
+        attach_terminal(&terminal).map_err(|error| setup_error("cannot set up the terminal", error))?;
     }
     // Before any path is looked up: a directory of the host that somebody left open would be below /proc/self/fd
     // until the program runs (CVE-2024-21626).
@@ -289,34 +289,34 @@ pub(crate) fn prepare(
         .map_err(|error| setup_error("cannot close the caller's files", error))?;
     // Only now: without close_range(2) it takes one more descriptor to close the others, which may be more than the limit allows.
     if plan.forgets_starter {
-        inherited::forget()?;
+        inherited::reset_inherited_state()?;
     }
     for Limit { name, resource, soft, hard } in &plan.limits {
         setrlimit(*resource, *soft, *hard).map_err(|error| {
             setup_error(&format!("error setting rlimit {}", capitalised(name)), io::Error::from(error))
         })?;
     }
-    own_standard_streams(identity.uid);
+    chown_standard_streams(identity.uid);
     umask(Mode::from_bits_truncate(plan.umask));
-    enter(&plan.working_directory)?;
+    enter_working_directory(&plan.working_directory)?;
     sys::reset_signals();
 
-    treat(&plan.treatment)?;
+    apply_attributes(&plan.treatment)?;
     let sets = plan.capabilities.for_user(identity.uid);
     capabilities::limit_bounding(sets.bounding).map_err(|error| setup_error("cannot drop capabilities", error))?;
     if !plan.no_new_privileges {
-        load(plan, channel)?;
+        load_seccomp_filter(plan, channel)?;
     }
     if identity.uid != 0 && sets.permitted != 0 {
         // Until the next execve: another user than root would lose all of them here.
         nix::sys::prctl::set_keepcaps(true).map_err(|error| setup_error("cannot keep capabilities", error))?;
     }
     let groups = Some(identity.groups.as_slice()).filter(|_| !plan.keeps_groups);
-    sys::set_user(identity.uid, identity.gid, groups).map_err(|error| not_changed(identity, error))?;
-    capabilities::hold(&sets).map_err(|error| setup_error("cannot set capabilities", error))?;
+    sys::set_user(identity.uid, identity.gid, groups).map_err(|error| set_user_error(identity, error))?;
+    capabilities::apply_sets(&sets).map_err(|error| setup_error("cannot set capabilities", error))?;
     if plan.no_new_privileges {
         nix::sys::prctl::set_no_new_privs().map_err(|error| setup_error("cannot set no_new_privs", error))?;
-        load(plan, channel)?;
+        load_seccomp_filter(plan, channel)?;
     }
 
     let mut environment = plan.environment.clone();
@@ -328,7 +328,7 @@ pub(crate) fn prepare(
 }
 
 /// For a uid that is not mapped in a user namespace, the kernel only returns `EINVAL`.
-fn not_changed(identity: &Identity, error: io::Error) -> ProcessError {
+fn set_user_error(identity: &Identity, error: io::Error) -> ProcessError {
     let Identity { uid, gid, .. } = identity;
     match error.raw_os_error() {
         Some(libc::EINVAL) if in_user_namespace() => setup_error(
@@ -339,7 +339,7 @@ fn not_changed(identity: &Identity, error: io::Error) -> ProcessError {
     }
 }
 
-fn treat(treatment: &Treatment) -> Result<(), ProcessError> {
+fn apply_attributes(treatment: &ProcessAttributes) -> Result<(), ProcessError> {
     if let Some(scheduling) = &treatment.scheduling {
         schedule::set_scheduling(scheduling).map_err(|error| setup_error("cannot set the scheduler", error))?;
     }
@@ -363,19 +363,19 @@ fn capitalised(name: &str) -> String {
 
 /// Loads the seccomp filter. If it notifies an agent, waits until the agent is attached: the next system call may need
 /// it.
-fn load(plan: &Plan, channel: BorrowedFd<'_>) -> Result<(), ProcessError> {
+fn load_seccomp_filter(plan: &Plan, channel: BorrowedFd<'_>) -> Result<(), ProcessError> {
     let Some(filter) = &plan.filter else { return Ok(()) };
     let asked_at = sys::load_filter(filter, plan.agent.is_some(), plan.filter_flags)
         .map_err(|error| setup_error("cannot load the seccomp filter", error))?;
     match asked_at {
-        Some(asked_at) => ask(channel, Step::Filtered(asked_at.as_raw_fd()))
+        Some(asked_at) => report_step_and_wait(channel, Step::Filtered(asked_at.as_raw_fd()))
             .map_err(|error| setup_error("no seccomp agent is attached to handle the filter's notifications", error)),
         None => Ok(()),
     }
 }
 
 /// Makes the terminal the standard streams and the session's own.
-fn attach(terminal: &OwnedFd) -> io::Result<()> {
+fn attach_terminal(terminal: &OwnedFd) -> io::Result<()> {
     sys::terminal::make_controlling(terminal.as_fd())?;
     for stream in 0..3 {
         sys::dup_onto(terminal.as_fd(), stream)?;
@@ -385,9 +385,9 @@ fn attach(terminal: &OwnedFd) -> io::Result<()> {
 
 /// Programs reopen /dev/stdout and its kin (nginx's log files are links to them): the streams
 /// have to belong to the user. Best effort, as some kinds of files have no owner to change.
-fn own_standard_streams(uid: u32) {
+fn chown_standard_streams(uid: u32) {
     for stream in 0..3 {
-        let stream: BorrowedFd<'_> = sys::borrow(stream);
+        let stream: BorrowedFd<'_> = sys::borrow_fd(stream);
         let Ok(status) = fstat(stream) else {
             continue;
         };
@@ -403,12 +403,12 @@ fn own_standard_streams(uid: u32) {
 
 /// Enters the working directory and makes sure that it is inside the container: a descriptor of
 /// the host reached through /proc/self/fd would be outside (CVE-2024-21626).
-fn enter(directory: &str) -> Result<(), ProcessError> {
+fn enter_working_directory(directory: &str) -> Result<(), ProcessError> {
     let refused = |error: &dyn std::fmt::Display| ProcessError {
         kind: ProcessErrorKind::WorkingDirectory,
         message: format!("chdir to cwd ({directory:?}) set in config.json failed: {error}"),
     };
-    chdir(directory).map_err(|error| refused(&plain(error.into())))?;
+    chdir(directory).map_err(|error| refused(&errno_text(error.into())))?;
     match std::env::current_dir() {
         Ok(path) if path.is_absolute() => Ok(()),
         _ => Err(refused(&"it is outside of the container")),
@@ -416,7 +416,7 @@ fn enter(directory: &str) -> Result<(), ProcessError> {
 }
 
 /// The kernel's words without Rust's "(os error N)".
-pub(crate) fn plain(error: io::Error) -> String {
+pub(crate) fn errno_text(error: io::Error) -> String {
     let text = error.to_string();
     let words = text.split(" (os error").next().unwrap_or_default();
     let mut letters = words.chars();
@@ -431,12 +431,12 @@ fn candidates(name: &str, environment: &[CString]) -> Vec<String> {
     if name.contains('/') {
         return vec![name.to_owned()];
     }
-    let directories = value_of(environment, "PATH").unwrap_or(SEARCH_PATH).split(':').filter(|part| !part.is_empty());
+    let directories = env_value(environment, "PATH").unwrap_or(SEARCH_PATH).split(':').filter(|part| !part.is_empty());
     directories.map(|part| format!("{part}/{name}")).collect()
 }
 
 /// Checks that [`execute`] will find the program, for callers that must know before it is started.
-pub(crate) fn look_up(arguments: &[CString], environment: &[CString]) -> Result<(), ProcessError> {
+pub(crate) fn check_executable(arguments: &[CString], environment: &[CString]) -> Result<(), ProcessError> {
     let name = arguments.first().map(|name| name.to_string_lossy()).unwrap_or_default();
     let mut denied = None;
     for candidate in candidates(&name, environment) {
@@ -461,7 +461,7 @@ pub(crate) fn execute(arguments: &[CString], environment: &[CString]) -> Process
         match error.raw_os_error() {
             Some(libc::ENOENT | libc::ENOTDIR) if !Path::new(candidate).exists() => {}
             Some(libc::EACCES) => denied = denied.or(Some(candidate.clone())),
-            _ => return failed(candidate, &error),
+            _ => return exec_error(candidate, &error),
         }
     }
     not_runnable(&name, denied.as_deref())
@@ -489,12 +489,13 @@ fn not_runnable(name: &str, denied: Option<&str>) -> ProcessError {
 }
 
 /// The file is there, but the kernel cannot run it.
-fn failed(path: &str, error: &io::Error) -> ProcessError {
+fn exec_error(path: &str, error: &io::Error) -> ProcessError {
     let kind = match error.raw_os_error() {
         Some(libc::ENOENT) => ProcessErrorKind::NotFound,
         _ => ProcessErrorKind::NotExecutable,
     };
-    let message = format!("exec {path}: {}", plain(io::Error::from_raw_os_error(error.raw_os_error().unwrap_or(0))));
+    let message =
+        format!("exec {path}: {}", errno_text(io::Error::from_raw_os_error(error.raw_os_error().unwrap_or(0))));
     ProcessError { kind, message }
 }
 
@@ -556,7 +557,7 @@ mod tests {
         let sets = |filter: Option<Vec<FilterInstruction>>, no_new_privileges| {
             let process = Process { capabilities: vec!["KILL".to_owned()], no_new_privileges, ..process() };
             let enter = move || {
-                travel_light(&Plan::new(&process, false, filter, None, &mut Vec::new()).unwrap()).unwrap();
+                drop_host_privileges(&Plan::new(&process, false, filter, None, &mut Vec::new()).unwrap()).unwrap();
                 own_sets()
             };
             std::thread::spawn(enter).join().unwrap()
@@ -573,13 +574,13 @@ mod tests {
     #[test]
     fn the_last_of_several_variables_counts() {
         let plan = plan(&process()).unwrap();
-        assert_eq!(value_of(&plan.environment, "PATH"), Some("/bin"));
+        assert_eq!(env_value(&plan.environment, "PATH"), Some("/bin"));
         assert!(plan.add_home);
     }
 
     #[test]
     fn the_kernels_words_are_as_go_writes_them() {
         let error = io::Error::from_raw_os_error(libc::ENOENT);
-        assert_eq!(plain(error), "no such file or directory");
+        assert_eq!(errno_text(error), "no such file or directory");
     }
 }

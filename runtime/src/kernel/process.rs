@@ -18,7 +18,7 @@ use crate::kernel::sys;
 /// Any child, or the one with this number; `None` when there is none that has ended.
 pub(crate) fn reap(pid: Option<i32>) -> io::Result<Option<(i32, i32)>> {
     loop {
-        match sys::ended_child(pid) {
+        match sys::try_wait_child(pid) {
             Ok(None) => return Ok(None),
             Ok(Some((child, status))) => {
                 if let Some(code) = status.code().or_else(|| Some(128 + status.signal()?)) {
@@ -51,7 +51,7 @@ pub(crate) fn own_id() -> ProcessId {
 
 /// A pidfd of this process (Linux 5.3 and later). While one is open, other processes open theirs in half the time,
 /// because the kernel keeps the shared inode.
-pub(crate) fn own_descriptor() -> Option<std::os::fd::OwnedFd> {
+pub(crate) fn own_pidfd() -> Option<std::os::fd::OwnedFd> {
     use rustix::process::{PidfdFlags, getpid, pidfd_open};
     pidfd_open(getpid(), PidfdFlags::empty()).ok()
 }
@@ -63,7 +63,7 @@ pub(crate) fn now() -> Timestamp {
 }
 
 /// The deadline `left` from now, in milliseconds since boot, including suspend. This clock cannot be set.
-pub(crate) fn until_ms(left: Duration) -> u64 {
+pub(crate) fn boot_deadline_ms(left: Duration) -> u64 {
     let now = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default();
     u64::try_from(now.saturating_add(left).as_millis()).unwrap_or(u64::MAX)
 }

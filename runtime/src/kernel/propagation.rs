@@ -1,6 +1,6 @@
 //! Shared mount propagation from a container to the host: `-v /a:/b:rshared`.
 //!
-//! Whoever makes a container has left the groups in which the host's mounts tell each other of what is mounted below them (see
+//! The process that creates a container has left the groups in which the host's mounts tell each other of what is mounted below them (see
 //! [`super::harden`]), and nobody comes back by making mounts. So [`find`] looks for the host's own mount, by way of a process
 //! that is where this one came from, and [`join`] puts the container's into the group of that one once everything is in its
 //! place: what was mounted there before is the container's alone.
@@ -20,7 +20,7 @@ use super::config::{Mount, MountKind, Propagation};
 use super::copy_tree::identity;
 use super::error::{KernelError, Result};
 use super::harden;
-use super::pre_exec::plain;
+use super::pre_exec::errno_text;
 use super::walk::{Links, Missing, Root, descriptor_path};
 use crate::kernel::sys::mount_api;
 
@@ -36,17 +36,17 @@ pub(crate) struct Peer {
 
 /// A line of /proc/PID/mountinfo.
 #[derive(Debug, PartialEq, Eq)]
-struct Entry {
+struct MountInfoEntry {
     id: u64,
     point: String,
     is_shared: bool,
 }
 
 /// The host's mounts, as seen by a process in the host's mount namespace.
-struct Host {
+struct HostMounts {
     /// /proc/PID/root
     root: PathBuf,
-    table: Vec<Entry>,
+    table: Vec<MountInfoEntry>,
 }
 
 /// Finds the host's part of the mounts that are to be shared with it.
@@ -60,51 +60,53 @@ pub(crate) fn find(mounts: &[Mount], warnings: &mut Vec<String>) -> Result<Vec<P
         if !matches!(propagation, Propagation::Shared | Propagation::Rshared) {
             continue;
         }
-        if !mount_api::have_groups() {
-            warnings.push(not_seen(&wanted.target, "this needs Linux 5.15 or later"));
+        if !mount_api::supports_set_group() {
+            warnings.push(propagation_warning(&wanted.target, "this needs Linux 5.15 or later"));
             continue;
         }
-        match Host::of(source).map_err(|error| invalid(source, error))? {
+        match HostMounts::for_source(source).map_err(|error| mount_source_error(source, error))? {
             Some(host) => {
                 let with_below = *recursive && *propagation == Propagation::Rshared;
-                host.peers(source, &wanted.target, with_below, &mut found)?;
+                host.collect_peers(source, &wanted.target, with_below, &mut found)?;
             }
-            None => warnings
-                .push(not_seen(&wanted.target, "no process is left in the original mount namespace; start it again")),
+            None => warnings.push(propagation_warning(
+                &wanted.target,
+                "no process is left in the original mount namespace; start it again",
+            )),
         }
     }
     Ok(found)
 }
 
-fn invalid(path: &Path, source: io::Error) -> KernelError {
+fn mount_source_error(path: &Path, source: io::Error) -> KernelError {
     KernelError::MountSource { path: path.to_owned(), source }
 }
 
-pub(super) fn not_seen(target: &str, why: &str) -> String {
+pub(super) fn propagation_warning(target: &str, why: &str) -> String {
     format!("mounts below {target} inside the container will not propagate to the host: {why}")
 }
 
-impl Host {
+impl HostMounts {
     /// `None` if no process is left in the mount namespace that this process came from.
-    fn of(source: &Path) -> io::Result<Option<Self>> {
-        let Some(namespace) = harden::left_namespace() else { return Ok(None) };
+    fn for_source(source: &Path) -> io::Result<Option<Self>> {
+        let Some(namespace) = harden::original_mount_namespace() else { return Ok(None) };
         let wanted = identity(&stat(source)?);
         for entry in fs::read_dir("/proc")?.flatten() {
             let process = entry.path();
             let is_there = fs::read_link(process.join("ns/mnt")).is_ok_and(|link| link.as_os_str() == &*namespace);
             let root = process.join("root");
             // The process may have another root, or the namespace ID may have been reused.
-            if is_there && stat(&below(&root, source)).is_ok_and(|found| identity(&found) == wanted) {
+            if is_there && stat(&join_under_root(&root, source)).is_ok_and(|found| identity(&found) == wanted) {
                 let Ok(table) = fs::read_to_string(process.join("mountinfo")) else { continue };
-                return Ok(Some(Self { root, table: table.lines().filter_map(Entry::parse).collect() }));
+                return Ok(Some(Self { root, table: table.lines().filter_map(MountInfoEntry::parse).collect() }));
             }
         }
         Ok(None)
     }
 
     /// The mount that a source is on and, if asked for, those below the source.
-    fn peers(&self, source: &Path, target: &str, with_below: bool, found: &mut Vec<Peer>) -> Result<()> {
-        let failed = |error| invalid(source, error);
+    fn collect_peers(&self, source: &Path, target: &str, with_below: bool, found: &mut Vec<Peer>) -> Result<()> {
+        let failed = |error| mount_source_error(source, error);
         let real = fs::canonicalize(source).map_err(failed)?;
         let opened = self.open(&real).map_err(failed)?;
         let id = mount_id(&opened).map_err(failed)?;
@@ -113,7 +115,7 @@ impl Host {
         if !own.is_shared {
             return Err(KernelError::NotShared { path: source.to_owned(), mount: own.point.clone() });
         }
-        let mut add = |entry: &Entry, target: String, shown: &OwnedFd| -> io::Result<()> {
+        let mut add = |entry: &MountInfoEntry, target: String, shown: &OwnedFd| -> io::Result<()> {
             let of_host = self.open(Path::new(&entry.point))?;
             // Another mount may lie on top of it.
             if mount_id(&of_host)? == entry.id {
@@ -134,11 +136,11 @@ impl Host {
     }
 
     fn open(&self, path: &Path) -> io::Result<OwnedFd> {
-        Ok(open(&below(&self.root, path), OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?)
+        Ok(open(&join_under_root(&self.root, path), OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?)
     }
 }
 
-fn below(root: &Path, path: &Path) -> PathBuf {
+fn join_under_root(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
@@ -149,7 +151,7 @@ fn mount_id(file: &OwnedFd) -> io::Result<u64> {
     number.ok_or_else(|| io::Error::other("the kernel reports no mount ID for it"))
 }
 
-impl Entry {
+impl MountInfoEntry {
     fn parse(line: &str) -> Option<Self> {
         let mut fields = line.split(' ');
         let id = fields.next()?.parse().ok()?;
@@ -165,7 +167,7 @@ pub(crate) fn join(peers: &[Peer]) -> Vec<String> {
     let mut warnings = Vec::new();
     for peer in peers {
         if let Err(error) = join_one(peer) {
-            warnings.push(not_seen(&peer.target, &plain(error)));
+            warnings.push(propagation_warning(&peer.target, &errno_text(error)));
         }
     }
     warnings
@@ -179,7 +181,7 @@ fn join_one(peer: &Peer) -> io::Result<()> {
     }
     // Only a mount that is in no peer group can join one.
     mount(None::<&str>, descriptor_path(&mounted).as_str(), None::<&str>, MsFlags::MS_PRIVATE, None::<&str>)?;
-    mount_api::join_group(mounted.as_fd(), peer.of_host.as_fd())
+    mount_api::join_peer_group(mounted.as_fd(), peer.of_host.as_fd())
 }
 
 #[cfg(test)]
@@ -189,19 +191,19 @@ mod tests {
 
     #[test]
     fn the_table_says_which_mounts_are_shared() {
-        let entry = |line: &str| Entry::parse(line).unwrap();
-        let of = |id, point: &str, is_shared| Entry { id, point: point.to_owned(), is_shared };
+        let entry = |line: &str| MountInfoEntry::parse(line).unwrap();
+        let of = |id, point: &str, is_shared| MountInfoEntry { id, point: point.to_owned(), is_shared };
         assert_eq!(entry("36 35 98:0 /x /a\\040b rw shared:1 master:2 - ext4 /dev/x rw"), of(36, "/a b", true));
         assert_eq!(entry("37 35 98:0 / /a rw master:2 - ext4 shared:1 rw"), of(37, "/a", false));
         assert_eq!(entry("38 35 98:0 / /a rw - ext4 /dev/x rw"), of(38, "/a", false));
-        assert_eq!(Entry::parse("x"), None);
+        assert_eq!(MountInfoEntry::parse("x"), None);
     }
 
     #[test]
     fn a_file_tells_on_which_mount_it_is() {
         let id = mount_id(&fs::File::open("/proc/self/status").unwrap().into()).unwrap();
         let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
-        let found = table.lines().filter_map(Entry::parse).find(|entry| entry.id == id);
+        let found = table.lines().filter_map(MountInfoEntry::parse).find(|entry| entry.id == id);
         assert_eq!(found.unwrap().point, "/proc");
     }
 }

@@ -18,7 +18,7 @@ use super::error::{KernelError, Result};
 use crate::kernel::sys::quota;
 
 /// The first project ID that skep uses: administrators number their own projects from one.
-const FIRST: u32 = 1 << 31;
+const FIRST_PROJECT_ID: u32 = 1 << 31;
 
 /// The block device that a file system is on. Its device node is removed on drop.
 struct Device {
@@ -28,7 +28,7 @@ struct Device {
 
 impl Device {
     /// That of a directory, in which it has to be possible to make a device node.
-    fn of(directory: &Path) -> io::Result<Self> {
+    fn for_directory(directory: &Path) -> io::Result<Self> {
         let node = directory.join(".device");
         // Left by a killed predecessor.
         fs::remove_file(&node).ok();
@@ -49,23 +49,26 @@ impl Drop for Device {
 /// # Errors
 /// [`KernelError::NoQuotas`]: the file system keeps no limits.
 pub(crate) fn limit(id: &str, own: &Path, directories: &[PathBuf], bytes: u64) -> Result<()> {
-    let device = Device::of(own).ok().filter(|device| quota::is_enforced(&device.path)).ok_or(KernelError::NoQuotas)?;
+    let device = Device::for_directory(own)
+        .ok()
+        .filter(|device| quota::is_enforced(&device.path))
+        .ok_or(KernelError::NoQuotas)?;
     let failed = |source: io::Error| KernelError::File { action: "limit the size of", path: own.to_owned(), source };
     // The greatest number stands for no project at all.
-    let mut projects = (first_choice(id)..u32::MAX).chain(FIRST..u32::MAX);
-    let project = projects.find(|project| !quota::is_taken(&device.path, *project)).ok_or(KernelError::NoQuotas)?;
-    quota::limit(&device.path, project, bytes).map_err(failed)?;
+    let mut projects = (preferred_project_id(id)..u32::MAX).chain(FIRST_PROJECT_ID..u32::MAX);
+    let project = projects.find(|project| !quota::is_in_use(&device.path, *project)).ok_or(KernelError::NoQuotas)?;
+    quota::set_limit(&device.path, project, bytes).map_err(failed)?;
     for directory in directories {
-        File::open(directory).and_then(|opened| quota::give(opened.as_fd(), project)).map_err(failed)?;
+        File::open(directory).and_then(|opened| quota::set_project(opened.as_fd(), project)).map_err(failed)?;
     }
     Ok(())
 }
 
 /// Assigns `next` to the project of `before`, the directory that it replaces.
-pub(crate) fn take_over(before: &Path, next: &Path) -> io::Result<()> {
+pub(crate) fn inherit_project(before: &Path, next: &Path) -> io::Result<()> {
     let project = File::open(before).and_then(|opened| quota::project(opened.as_fd()));
     match project {
-        Ok(Some(project)) => File::open(next).and_then(|opened| quota::give(opened.as_fd(), project)),
+        Ok(Some(project)) => File::open(next).and_then(|opened| quota::set_project(opened.as_fd(), project)),
         // Most file systems know of none.
         _ => Ok(()),
     }
@@ -74,15 +77,15 @@ pub(crate) fn take_over(before: &Path, next: &Path) -> io::Result<()> {
 /// Releases the directory's project, if skep assigned it. The ID can be reused once its files are gone.
 pub(crate) fn release(own: &Path, directory: &Path) {
     let project = File::open(directory).and_then(|opened| quota::project(opened.as_fd()));
-    let Ok(Some(project @ FIRST..)) = project else { return };
-    if let Err(error) = Device::of(own).and_then(|device| quota::limit(&device.path, project, 0)) {
+    let Ok(Some(project @ FIRST_PROJECT_ID..)) = project else { return };
+    if let Err(error) = Device::for_directory(own).and_then(|device| quota::set_limit(&device.path, project, 0)) {
         tracing::warn!(%error, project, "cannot remove the project quota of deleted files");
     }
 }
 
-fn first_choice(id: &str) -> u32 {
+fn preferred_project_id(id: &str) -> u32 {
     let number = id.get(..8).and_then(|digits| u32::from_str_radix(digits, 16).ok()).unwrap_or(0);
-    FIRST | number
+    FIRST_PROJECT_ID | number
 }
 
 #[cfg(test)]
@@ -91,8 +94,8 @@ mod tests {
 
     #[test]
     fn a_project_follows_from_the_containers_id() {
-        assert_eq!(first_choice("000000ff00"), 0x8000_00ff);
-        assert_eq!(first_choice("8123456789"), 0x8123_4567);
-        assert_eq!(first_choice("x"), FIRST);
+        assert_eq!(preferred_project_id("000000ff00"), 0x8000_00ff);
+        assert_eq!(preferred_project_id("8123456789"), 0x8123_4567);
+        assert_eq!(preferred_project_id("x"), FIRST_PROJECT_ID);
     }
 }

@@ -29,13 +29,13 @@ impl fmt::Debug for Contents {
 
 /// [`Contents`] concatenated in a memfd, to be passed to another process.
 #[derive(Debug)]
-pub(crate) struct Handed {
+pub(crate) struct ContentsMemfd {
     file: File,
     /// Bytes of each.
     sizes: Vec<u64>,
 }
 
-impl Handed {
+impl ContentsMemfd {
     /// Puts them into a new file in memory.
     ///
     /// # Errors
@@ -50,17 +50,17 @@ impl Handed {
     /// Returns a copy in which each entry that has a size is replaced from `news`, a memfd sent by another process.
     ///
     /// # Errors
-    /// As of [`Handed::new`] and [`Handed::read`].
-    pub(crate) fn changed(&self, news: File, sizes: &[Option<u64>]) -> io::Result<Self> {
+    /// As of [`ContentsMemfd::new`] and [`ContentsMemfd::read`].
+    pub(crate) fn with_updates(&self, news: File, sizes: &[Option<u64>]) -> io::Result<Self> {
         let mut contents = self.read()?;
-        let news = Self::received(news, sizes.iter().flatten().copied().collect()).read()?;
+        let news = Self::from_received(news, sizes.iter().flatten().copied().collect()).read()?;
         let places = contents.0.iter_mut().zip(sizes).filter(|(_, size)| size.is_some());
         places.zip(news.0).for_each(|((content, _), new)| *content = new);
         Self::new(&contents.0)
     }
 
     /// As another process has sent them.
-    pub(crate) fn received(file: File, sizes: Vec<u64>) -> Self {
+    pub(crate) fn from_received(file: File, sizes: Vec<u64>) -> Self {
         Self { file, sizes }
     }
 
@@ -88,7 +88,7 @@ impl Handed {
     }
 }
 
-impl AsFd for Handed {
+impl AsFd for ContentsMemfd {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
     }
@@ -156,12 +156,12 @@ mod tests {
     #[test]
     fn contents_travel_and_are_never_shown() {
         let contents = [b"hunter2".to_vec(), Vec::new(), vec![0, 255]];
-        let handed = Handed::new(&contents).unwrap();
-        let far = Handed::received(handed.file.try_clone().unwrap(), handed.sizes().to_vec());
+        let handed = ContentsMemfd::new(&contents).unwrap();
+        let far = ContentsMemfd::from_received(handed.file.try_clone().unwrap(), handed.sizes().to_vec());
         assert_eq!(far.read().unwrap().0, contents);
         assert_eq!(far.read().unwrap().0, contents, "for the next life, too");
         assert!(!format!("{:?}{far:?}", far.read().unwrap()).contains("hunter2"));
-        let too_long = Handed::received(handed.file.try_clone().unwrap(), vec![u64::MAX]);
+        let too_long = ContentsMemfd::from_received(handed.file.try_clone().unwrap(), vec![u64::MAX]);
         assert!(too_long.read().is_err());
     }
 

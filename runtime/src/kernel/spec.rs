@@ -36,11 +36,11 @@ pub(super) fn check(config: &KernelConfig) -> Result<()> {
 fn check_sysctl(config: &KernelConfig, name: &str) -> Result<()> {
     let own = |namespace: &Namespace| *namespace != Namespace::Host;
     let Namespaces { ipc, network, uts, .. } = &config.namespaces;
-    check_parameter(name, [own(ipc), own(network), own(uts)])
+    validate_sysctl_namespace(name, [own(ipc), own(network), own(uts)])
 }
 
 /// Only parameters that belong to one of the container's own namespaces may be set: those of `ipc`, `network` and `uts`.
-pub(crate) fn check_parameter(name: &str, [ipc, network, uts]: [bool; 3]) -> Result<()> {
+pub(crate) fn validate_sysctl_namespace(name: &str, [ipc, network, uts]: [bool; 3]) -> Result<()> {
     const IPC: [&str; 8] = [
         "kernel.msgmax",
         "kernel.msgmnb",
@@ -68,7 +68,7 @@ pub(crate) fn check_parameter(name: &str, [ipc, network, uts]: [bool; 3]) -> Res
     )))
 }
 
-fn namespace(kind: &str, wanted: &Namespace) -> Option<Value> {
+fn namespace_entry(kind: &str, wanted: &Namespace) -> Option<Value> {
     match wanted {
         Namespace::Host => None,
         Namespace::Private => Some(json!({ "type": kind })),
@@ -95,11 +95,11 @@ pub(super) fn specification(config: &KernelConfig) -> Result<Value> {
     let names = &config.namespaces;
     // The cgroup namespace is entered by ourselves, once the process is in its cgroups.
     let namespaces: Vec<Value> = [
-        namespace("network", &names.network),
-        namespace("pid", &names.pid),
-        namespace("ipc", &names.ipc),
-        namespace("uts", &names.uts),
-        namespace("mount", &Namespace::Private),
+        namespace_entry("network", &names.network),
+        namespace_entry("pid", &names.pid),
+        namespace_entry("ipc", &names.ipc),
+        namespace_entry("uts", &names.uts),
+        namespace_entry("mount", &Namespace::Private),
     ]
     .into_iter()
     .flatten()
@@ -117,7 +117,7 @@ pub(super) fn specification(config: &KernelConfig) -> Result<Value> {
         let nodes = config.device_nodes.iter().map(|node| node.target.as_str());
         let given: Vec<&str> = config.devices.iter().map(|device| device.target.as_str()).chain(nodes).collect();
         let mut all = Vec::new();
-        host_devices(Path::new("/dev"), &mut all);
+        collect_host_devices(Path::new("/dev"), &mut all);
         all.retain(|device| !given.contains(&device.target.as_str()));
         // One that vanished meanwhile is not there.
         devices.extend(all.iter().filter_map(|device| device_entry(device).ok()));
@@ -167,7 +167,7 @@ fn stage_key(stage: HookStage) -> &'static str {
 }
 
 /// Expands the requested devices: as in Docker, a directory stands for all device nodes below it.
-pub(crate) fn single_devices(wanted: &[Device]) -> Result<Vec<Device>> {
+pub(crate) fn expand_devices(wanted: &[Device]) -> Result<Vec<Device>> {
     let mut single = Vec::with_capacity(wanted.len());
     for device in wanted {
         if !device.source.is_dir() {
@@ -175,7 +175,7 @@ pub(crate) fn single_devices(wanted: &[Device]) -> Result<Vec<Device>> {
             continue;
         }
         let mut found = Vec::new();
-        host_devices(&device.source, &mut found);
+        collect_host_devices(&device.source, &mut found);
         if found.is_empty() {
             return Err(KernelError::Config(format!("no device nodes found in {}", device.source.display())));
         }
@@ -189,7 +189,7 @@ pub(crate) fn single_devices(wanted: &[Device]) -> Result<Vec<Device>> {
 }
 
 /// Every device node below a directory of the host, but those a container has of its own.
-fn host_devices(directory: &Path, found: &mut Vec<Device>) {
+fn collect_host_devices(directory: &Path, found: &mut Vec<Device>) {
     const OWN: [&str; 8] =
         ["/dev/pts", "/dev/shm", "/dev/mqueue", "/dev/fd", "/dev/console", "/dev/ptmx", "/dev/.udev", "/dev/.lxc"];
     let Ok(entries) = std::fs::read_dir(directory) else { return };
@@ -200,7 +200,7 @@ fn host_devices(directory: &Path, found: &mut Vec<Device>) {
             continue;
         }
         if kind.is_dir() {
-            host_devices(&path, found);
+            collect_host_devices(&path, found);
         } else if kind.is_char_device() || kind.is_block_device() {
             found.push(Device { source: path, target, permissions: "rwm".to_owned() });
         }

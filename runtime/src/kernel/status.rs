@@ -29,7 +29,7 @@ pub(crate) enum Message {
     Warning(String),
     /// The program will not run.
     Failed(ProcessError),
-    /// The new process waits for an answer, see [`ask`].
+    /// The new process waits for an answer, see [`report_step_and_wait`].
     Reached(Step),
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
 }
 
 /// Sends a message; it is not an error if the parent is gone.
-pub(crate) fn tell(channel: BorrowedFd<'_>, message: &Message, fd: Option<BorrowedFd<'_>>) {
+pub(crate) fn send_message(channel: BorrowedFd<'_>, message: &Message, fd: Option<BorrowedFd<'_>>) {
     let message = match message {
         Message::Failed(error) => Message::Failed(ProcessError {
             message: error.message.chars().take(MESSAGE_LEN_MAX / 8).collect(),
@@ -91,13 +91,13 @@ pub(crate) fn send(socket: BorrowedFd<'_>, bytes: &[u8], fd: Option<BorrowedFd<'
 /// process must not continue.
 ///
 /// By read(2) and write(2), which no system call filter forbids.
-pub(crate) fn ask(channel: BorrowedFd<'_>, step: Step) -> io::Result<()> {
+pub(crate) fn report_step_and_wait(channel: BorrowedFd<'_>, step: Step) -> io::Result<()> {
     nix::unistd::write(channel, &serde_json::to_vec(&Message::Reached(step))?)?;
     wait_for_byte(channel)
 }
 
-/// Resumes a process that waits in [`ask`].
-pub(crate) fn answer(channel: &OwnedFd) -> io::Result<()> {
+/// Resumes a process that waits in [`report_step_and_wait`].
+pub(crate) fn resume_child(channel: &OwnedFd) -> io::Result<()> {
     send(channel.as_fd(), b"1", None)
 }
 
@@ -114,7 +114,7 @@ pub(crate) fn wait_for_byte(from: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 /// Reads messages until the other side closes the channel or `done` returns true.
-pub(crate) fn listen(channel: &OwnedFd, report: &mut Report, done: impl Fn(&Report) -> bool) -> io::Result<()> {
+pub(crate) fn read_messages(channel: &OwnedFd, report: &mut Report, done: impl Fn(&Report) -> bool) -> io::Result<()> {
     let mut buffer = vec![0; MESSAGE_LEN_MAX];
     while !done(report) {
         let (length, fd) = match receive(channel, &mut buffer) {
@@ -143,7 +143,7 @@ fn receive(channel: &OwnedFd, buffer: &mut [u8]) -> nix::Result<(usize, Option<O
     let mut fds = Vec::new();
     for message in received.cmsgs()? {
         if let ControlMessageOwned::ScmRights(numbers) = message {
-            fds.extend(numbers.into_iter().map(sys::own));
+            fds.extend(numbers.into_iter().map(sys::own_fd));
         }
     }
     Ok((received.bytes, fds.into_iter().next()))
@@ -158,26 +158,26 @@ mod tests {
     #[test]
     fn who_asks_waits_for_the_answer_and_learns_that_none_will_come() {
         let (parent, child) = pair().unwrap();
-        answer(&parent).unwrap();
-        ask(child.as_fd(), Step::Mounted).unwrap();
+        resume_child(&parent).unwrap();
+        report_step_and_wait(child.as_fd(), Step::Mounted).unwrap();
         let mut report = Report::default();
-        listen(&parent, &mut report, |report| report.step.is_some()).unwrap();
+        read_messages(&parent, &mut report, |report| report.step.is_some()).unwrap();
         assert_eq!(report.step, Some(Step::Mounted));
         drop(parent);
-        assert!(ask(child.as_fd(), Step::Ready).is_err());
+        assert!(report_step_and_wait(child.as_fd(), Step::Ready).is_err());
     }
 
     #[test]
     fn messages_and_descriptors_arrive_until_the_end() {
         let (parent, child) = pair().unwrap();
         let file = tempfile::tempfile().unwrap();
-        tell(child.as_fd(), &Message::Pid(7), None);
-        tell(child.as_fd(), &Message::Terminal, Some(file.as_fd()));
+        send_message(child.as_fd(), &Message::Pid(7), None);
+        send_message(child.as_fd(), &Message::Terminal, Some(file.as_fd()));
         let failure = ProcessError { kind: ProcessErrorKind::NotFound, message: "x".repeat(100_000) };
-        tell(child.as_fd(), &Message::Failed(failure), None);
+        send_message(child.as_fd(), &Message::Failed(failure), None);
         drop(child);
         let mut report = Report::default();
-        listen(&parent, &mut report, |_| false).unwrap();
+        read_messages(&parent, &mut report, |_| false).unwrap();
         assert_eq!(report.pid, Some(7));
         assert!(report.terminal.is_some());
         let failure = report.failure.unwrap();

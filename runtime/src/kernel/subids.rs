@@ -18,7 +18,7 @@ use super::container::Stdio;
 use super::walk::kind_of;
 
 /// The kernel's overflow ID, which a container sees for IDs outside its mapping.
-const NOBODY: u32 = 65_534;
+const OVERFLOW_ID: u32 = 65_534;
 
 /// A contiguous range of host UIDs and an equally long range of GIDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ pub struct OwnIds {
 
 impl OwnIds {
     /// Maps a container UID and GID to the host's.
-    pub(crate) fn outside(&self, (user, group): (u32, u32)) -> Option<(u32, u32)> {
+    pub(crate) fn host_ids_of(&self, (user, group): (u32, u32)) -> Option<(u32, u32)> {
         if user >= self.count || group >= self.count {
             return None;
         }
@@ -41,8 +41,8 @@ impl OwnIds {
     }
 
     /// Maps a host UID and GID to the container's.
-    pub(crate) fn inside(&self, (user, group): (u32, u32)) -> (u32, u32) {
-        let seen = |id: u32, first: u32| id.checked_sub(first).filter(|id| *id < self.count).unwrap_or(NOBODY);
+    pub(crate) fn container_ids_of(&self, (user, group): (u32, u32)) -> (u32, u32) {
+        let seen = |id: u32, first: u32| id.checked_sub(first).filter(|id| *id < self.count).unwrap_or(OVERFLOW_ID);
         (seen(user, self.user), seen(group, self.group))
     }
 
@@ -84,7 +84,7 @@ impl OwnIds {
     }
 
     /// Chowns stdio pipes to the container's root, because programs reopen their streams (`/dev/stdout`).
-    pub(super) fn give_streams(&self, stdio: &Stdio) {
+    pub(super) fn chown_stdio(&self, stdio: &Stdio) {
         let Stdio::Fds { stdin, stdout, stderr } = stdio else { return };
         for stream in [stdin, stdout, stderr].into_iter().flatten() {
             let is_pipe = fstat(stream).is_ok_and(|status| kind_of(&status) == SFlag::S_IFIFO);
@@ -103,10 +103,13 @@ mod tests {
     #[test]
     fn who_is_root_inside_is_another_outside_and_strangers_are_nobody() {
         let ids = OwnIds { user: 100_000, group: 200_000, count: 65_536 };
-        assert_eq!(ids.outside((0, 5)), Some((100_000, 200_005)));
-        assert_eq!([ids.outside((65_536, 0)), ids.outside((0, 65_536))], [None, None]);
-        assert_eq!(ids.inside((100_007, 200_000)), (7, 0));
-        assert_eq!([ids.inside((0, 200_000)), ids.inside((165_536, 0))], [(NOBODY, 0), (NOBODY, NOBODY)]);
-        assert_eq!(OwnIds { user: u32::MAX, ..ids }.outside((1, 0)), None);
+        assert_eq!(ids.host_ids_of((0, 5)), Some((100_000, 200_005)));
+        assert_eq!([ids.host_ids_of((65_536, 0)), ids.host_ids_of((0, 65_536))], [None, None]);
+        assert_eq!(ids.container_ids_of((100_007, 200_000)), (7, 0));
+        assert_eq!(
+            [ids.container_ids_of((0, 200_000)), ids.container_ids_of((165_536, 0))],
+            [(OVERFLOW_ID, 0), (OVERFLOW_ID, OVERFLOW_ID)]
+        );
+        assert_eq!(OwnIds { user: u32::MAX, ..ids }.host_ids_of((1, 0)), None);
     }
 }

@@ -31,16 +31,16 @@ pub(crate) struct Identity {
 /// Resolves `user` in the files of the root directory this process is in.
 pub(crate) fn resolve(user: &User) -> Result<Identity, ProcessError> {
     let (passwd, group) = (read("/etc/passwd"), read("/etc/group"));
-    resolve_in(user, &passwd, &group)
+    resolve_from_files(user, &passwd, &group)
 }
 
 /// Resolves `user` in the files of a container, from outside.
-pub(crate) fn resolve_below(root: &Root, user: &User) -> Result<Identity, ProcessError> {
+pub(crate) fn resolve_in_root(root: &Root, user: &User) -> Result<Identity, ProcessError> {
     let text = |path: &str| {
         let found = root.walk(path, Links::Follow, Missing::Fail);
         found.map_or_else(|_| String::new(), |found| read(&descriptor_path(&found)))
     };
-    resolve_in(user, &text("/etc/passwd"), &text("/etc/group"))
+    resolve_from_files(user, &text("/etc/passwd"), &text("/etc/group"))
 }
 
 fn read(path: &str) -> String {
@@ -86,8 +86,8 @@ fn passwd_entries(text: &str) -> impl Iterator<Item = PasswdEntry<'_>> {
     text.lines().filter_map(|line| {
         let mut fields = line.trim().split(':');
         let name = fields.next().filter(|name| !name.is_empty())?;
-        let uid = id(fields.nth(1)?)?;
-        let gid = id(fields.next()?)?;
+        let uid = parse_id(fields.nth(1)?)?;
+        let gid = parse_id(fields.next()?)?;
         let home = fields.nth(1).unwrap_or_default();
         Some(PasswdEntry { name, uid, gid, home })
     })
@@ -97,39 +97,41 @@ fn group_entries(text: &str) -> impl Iterator<Item = GroupEntry<'_>> {
     text.lines().filter_map(|line| {
         let mut fields = line.trim().split(':');
         let name = fields.next().filter(|name| !name.is_empty())?;
-        let gid = id(fields.nth(1)?)?;
+        let gid = parse_id(fields.nth(1)?)?;
         let members = fields.next().unwrap_or_default();
         Some(GroupEntry { name, gid, members })
     })
 }
 
-fn id(text: &str) -> Option<u32> {
+fn parse_id(text: &str) -> Option<u32> {
     let value: u64 = text.trim().parse().ok()?;
     (value <= ID_MAX).then_some(value as u32)
 }
 
-fn unknown(message: String) -> ProcessError {
+fn unknown_user_error(message: String) -> ProcessError {
     ProcessError { kind: ProcessErrorKind::UnknownUser, message }
 }
 
 /// A user or group as it was asked for.
-enum Wanted<'a> {
+enum IdOrName<'a> {
     /// An id: never looked up by name, whatever the image calls its users.
     Id(u32),
     Name(&'a str),
 }
 
-impl<'a> Wanted<'a> {
+impl<'a> IdOrName<'a> {
     /// Digits, with or without a sign, are an id; an error if that is out of range.
     fn parse(text: &'a str) -> Result<Self, ProcessError> {
         let digits = text.strip_prefix(['+', '-']).unwrap_or(text);
         if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
             return Ok(Self::Name(text));
         }
-        id(text).map(Self::Id).ok_or_else(|| unknown(format!("uids and gids must be in range 0-{ID_MAX}, not {text}")))
+        parse_id(text)
+            .map(Self::Id)
+            .ok_or_else(|| unknown_user_error(format!("uids and gids must be in range 0-{ID_MAX}, not {text}")))
     }
 
-    fn is(&self, name: &str, number: u32) -> bool {
+    fn matches(&self, name: &str, number: u32) -> bool {
         match self {
             Self::Id(wanted) => *wanted == number,
             Self::Name(wanted) => *wanted == name,
@@ -137,18 +139,18 @@ impl<'a> Wanted<'a> {
     }
 }
 
-fn resolve_in(user: &User, passwd: &str, group: &str) -> Result<Identity, ProcessError> {
+fn resolve_from_files(user: &User, passwd: &str, group: &str) -> Result<Identity, ProcessError> {
     let (name, group_name) = match user.spec.split_once(':') {
         Some((name, group_name)) => (name, group_name),
         None => (user.spec.as_str(), ""),
     };
-    let wanted = Wanted::parse(if name.is_empty() { "0" } else { name })?;
-    let entry = passwd_entries(passwd).find(|entry| wanted.is(entry.name, entry.uid));
+    let wanted = IdOrName::parse(if name.is_empty() { "0" } else { name })?;
+    let entry = passwd_entries(passwd).find(|entry| wanted.matches(entry.name, entry.uid));
     let (uid, mut gid, home) = match (&entry, wanted) {
         (Some(entry), _) => (entry.uid, entry.gid, entry.home),
-        (None, Wanted::Id(uid)) => (uid, 0, ""),
-        (None, Wanted::Name(name)) => {
-            return Err(unknown(format!("unable to find user {name}: no matching entries in passwd file")));
+        (None, IdOrName::Id(uid)) => (uid, 0, ""),
+        (None, IdOrName::Name(name)) => {
+            return Err(unknown_user_error(format!("unable to find user {name}: no matching entries in passwd file")));
         }
     };
     let mut groups = Vec::new();
@@ -171,12 +173,13 @@ fn resolve_in(user: &User, passwd: &str, group: &str) -> Result<Identity, Proces
 }
 
 fn group_id(name: &str, group: &str) -> Result<u32, ProcessError> {
-    match Wanted::parse(name)? {
-        Wanted::Id(gid) => Ok(gid),
-        Wanted::Name(name) => group_entries(group)
-            .find(|entry| entry.name == name)
-            .map(|entry| entry.gid)
-            .ok_or_else(|| unknown(format!("unable to find group {name}: no matching entries in group file"))),
+    match IdOrName::parse(name)? {
+        IdOrName::Id(gid) => Ok(gid),
+        IdOrName::Name(name) => {
+            group_entries(group).find(|entry| entry.name == name).map(|entry| entry.gid).ok_or_else(|| {
+                unknown_user_error(format!("unable to find group {name}: no matching entries in group file"))
+            })
+        }
     }
 }
 
@@ -193,7 +196,7 @@ mod tests {
     fn find(spec: &str, more: &[&str]) -> Result<Identity, String> {
         let user =
             User { spec: spec.to_owned(), additional_groups: more.iter().map(|name| (*name).to_owned()).collect() };
-        resolve_in(&user, PASSWD, GROUP).map_err(|error| error.message)
+        resolve_from_files(&user, PASSWD, GROUP).map_err(|error| error.message)
     }
 
     fn identity(uid: u32, gid: u32, groups: &[u32], home: &str) -> Identity {

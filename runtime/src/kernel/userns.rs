@@ -19,14 +19,14 @@ use nix::sys::stat::SFlag;
 use oci_spec::runtime::Hooks;
 
 use super::bundle::devices::Node;
-use super::bundle::hooks::{self, Surroundings};
+use super::bundle::hooks::{self, HookEnvironment};
 use super::bundle::options::Options;
 use super::bundle::start_barrier;
-use super::bundle::start_barrier::Gate;
-use super::bundle::{self, Bundle, Launched, Provided, What, launch};
+use super::bundle::start_barrier::StartBarrier;
+use super::bundle::{self, Bundle, LaunchInputs, Launched, MountSourceKind, launch};
 use super::cgroup::Paths;
 use super::config::{DeviceNode, KernelConfig, MemoryFile, Mount, MountKind, Namespace, Propagation, Shm};
-use super::container::{Stdio, stream};
+use super::container::{Stdio, stdio_descriptor};
 use super::error::{KernelError, Result};
 use super::layers::Layers;
 use super::mounts::{self, file_error, open_source};
@@ -39,31 +39,31 @@ use super::walk::descriptor_path;
 use super::{propagation, spec};
 
 /// Mount options for kernel pseudo file systems.
-const QUIET: &str = "nosuid,nodev,noexec";
+const PSEUDO_FS_OPTIONS: &str = "nosuid,nodev,noexec";
 
 /// A container whose first process is about to wait at its start barrier.
-pub(super) struct Waiting {
+pub(super) struct PendingStart {
     bundle: Bundle,
     /// The gate's directory.
     gate: PathBuf,
 }
 
 /// The result of [`create`].
-pub(super) struct Made {
-    pub(super) waiting: Waiting,
+pub(super) struct CreatedContainer {
+    pub(super) waiting: PendingStart,
     pub(super) launched: Launched,
     pub(super) memory_files: Option<MemoryFiles>,
 }
 
-impl Waiting {
+impl PendingStart {
     /// Lets the program run, which waits already or is on its way there.
     pub(super) fn start(&self, pid: i32) -> Result<()> {
-        let said = start_barrier::pass(&self.gate)
+        let said = start_barrier::release(&self.gate)
             .map_err(|source| KernelError::System { call: "read (status of the container's first process)", source })?;
         if let Some(failure) = said {
             return Err(KernelError::Process(failure));
         }
-        let surroundings = Surroundings { directory: Some(self.bundle.directory.clone()), environment: None };
+        let surroundings = HookEnvironment { directory: Some(self.bundle.directory.clone()), environment: None };
         let state = self.bundle.state("running", pid);
         Ok(hooks::run("poststart", self.bundle.hooks.poststart().as_ref(), &state, &surroundings)?)
     }
@@ -77,14 +77,14 @@ pub(super) fn create(
     directory: &Path,
     stdio: Stdio,
     warnings: &mut Vec<String>,
-) -> Result<Made> {
+) -> Result<CreatedContainer> {
     if config.writable_cgroups {
-        Paths::find(&config.cgroup)?.give_to(ids.user, ids.group)?;
+        Paths::find(&config.cgroup)?.delegate_to(ids.user, ids.group)?;
     }
-    let users = users_of(&config.namespaces.network)?;
-    let mut furniture = Furniture { config, ids, users, mounts: Vec::new(), copies: Vec::new() };
+    let users = owning_user_namespace(&config.namespaces.network)?;
+    let mut furniture = MountBuilder { config, ids, users, mounts: Vec::new(), copies: Vec::new() };
     furniture.mount_root()?;
-    furniture.add_usual()?;
+    furniture.add_default_mounts()?;
     let mut wanted: Vec<&Mount> = config.mounts.iter().collect();
     wanted.sort_by_key(|mount| mounts::depth(&mount.target));
     wanted.into_iter().try_for_each(|mount| furniture.add(mount, warnings))?;
@@ -94,16 +94,17 @@ pub(super) fn create(
     spec::write(config, directory, None)?;
     let gate = config.state_dir.join(&config.id);
     fs::create_dir_all(&gate).map_err(|source| file_error("create", &gate, source))?;
-    let shut = Gate::make(&gate).map_err(|source| file_error("create the start barrier in", &gate, source))?;
+    let shut =
+        StartBarrier::create(&gate).map_err(|source| file_error("create the start barrier in", &gate, source))?;
     let bundle = furniture.bundle(plan, directory)?;
-    let provided = Provided { streams: Some(streams(stdio, ids)?), copies: Some(furniture.copies) };
-    let launched = beside(&config.rootfs.merged, || launch(&bundle, shut, provided))??;
-    Ok(Made { waiting: Waiting { bundle, gate }, launched, memory_files })
+    let provided = LaunchInputs { streams: Some(prepare_stdio(stdio, ids)?), copies: Some(furniture.copies) };
+    let launched = in_rootfs_parent(&config.rootfs.merged, || launch(&bundle, shut, provided))??;
+    Ok(CreatedContainer { waiting: PendingStart { bundle, gate }, launched, memory_files })
 }
 
 /// Runs `work` in the parent directory of the rootfs. The container's root user finds the rootfs from there: the
 /// absolute path crosses directories that only the host's root can enter.
-fn beside<T>(merged: &Path, work: impl FnOnce() -> T) -> Result<T> {
+fn in_rootfs_parent<T>(merged: &Path, work: impl FnOnce() -> T) -> Result<T> {
     let place = merged.parent().unwrap_or(Path::new("/"));
     fs::set_permissions(place, Permissions::from_mode(0o711)).map_err(|source| file_error("open", place, source))?;
     env::set_current_dir(place).map_err(|source| file_error("enter", place, source))?;
@@ -113,29 +114,29 @@ fn beside<T>(merged: &Path, work: impl FnOnce() -> T) -> Result<T> {
 }
 
 /// The user namespace in which the container's network is.
-fn users_of(network: &Namespace) -> Result<OwnedFd> {
+fn owning_user_namespace(network: &Namespace) -> Result<OwnedFd> {
     let Namespace::Path(path) = network else {
         return Err(KernelError::Config(
             "a container with its own user namespace needs its own network namespace".to_owned(),
         ));
     };
-    let found = File::open(path).and_then(|namespace| sys::users_of(namespace.as_fd()));
+    let found = File::open(path).and_then(|namespace| sys::owning_user_namespace(namespace.as_fd()));
     found.map_err(|source| file_error("find the user namespace of", path, source))
 }
 
-fn streams(stdio: Stdio, ids: OwnIds) -> Result<[OwnedFd; 3]> {
-    ids.give_streams(&stdio);
+fn prepare_stdio(stdio: Stdio, ids: OwnIds) -> Result<[OwnedFd; 3]> {
+    ids.chown_stdio(&stdio);
     let (stdin, stdout, stderr) = match stdio {
         Stdio::Fds { stdin, stdout, stderr } => (stdin, stdout, stderr),
         Stdio::Terminal => (None, None, None),
     };
-    Ok([stream(stdin)?, stream(stdout)?, stream(stderr)?])
+    Ok([stdio_descriptor(stdin)?, stdio_descriptor(stdout)?, stdio_descriptor(stderr)?])
 }
 
 /// Idmapped mounts over host directories, visible only to this process and unmounted on drop.
-struct Covered(Vec<PathBuf>);
+struct IdmappedDirs(Vec<PathBuf>);
 
-impl Drop for Covered {
+impl Drop for IdmappedDirs {
     fn drop(&mut self) {
         for path in self.0.iter().rev() {
             if let Err(error) = umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
@@ -146,7 +147,7 @@ impl Drop for Covered {
 }
 
 /// Collects the container's mounts, in mount order.
-struct Furniture<'a> {
+struct MountBuilder<'a> {
     config: &'a KernelConfig,
     ids: OwnIds,
     users: OwnedFd,
@@ -155,22 +156,22 @@ struct Furniture<'a> {
     copies: Vec<Option<OwnedFd>>,
 }
 
-impl Furniture<'_> {
+impl MountBuilder<'_> {
     /// Makes a cloned mount idmapped with the container's IDs.
-    fn show(&self, path: &Path, copy: &OwnedFd) -> Result<()> {
-        mount_api::change(copy.as_fd(), false, (libc::MOUNT_ATTR_IDMAP, 0), Some(self.users.as_fd()))
+    fn apply_idmap(&self, path: &Path, copy: &OwnedFd) -> Result<()> {
+        mount_api::set_attributes(copy.as_fd(), false, (libc::MOUNT_ATTR_IDMAP, 0), Some(self.users.as_fd()))
             .map_err(|source| KernelError::NoOwnIds { path: path.to_owned(), source })
     }
 
-    fn cover(&self, mut directories: Vec<PathBuf>) -> Result<Covered> {
+    fn idmap_directories(&self, mut directories: Vec<PathBuf>) -> Result<IdmappedDirs> {
         directories.sort();
         directories.dedup();
-        let mut covered = Covered(Vec::with_capacity(directories.len()));
+        let mut covered = IdmappedDirs(Vec::with_capacity(directories.len()));
         for directory in directories {
             let failed = |source: io::Error| KernelError::NoOwnIds { path: directory.clone(), source };
             let path = CString::new(directory.as_os_str().as_bytes()).map_err(|error| failed(error.into()))?;
-            let copy = mount_api::copy_mounts(&path, false).map_err(failed)?;
-            self.show(&directory, &copy)?;
+            let copy = mount_api::clone_tree(&path, false).map_err(failed)?;
+            self.apply_idmap(&directory, &copy)?;
             mount_api::attach(copy.as_fd(), &path).map_err(failed)?;
             covered.0.push(directory);
         }
@@ -180,9 +181,9 @@ impl Furniture<'_> {
     fn mount_root(&self) -> Result<()> {
         let rootfs = &self.config.rootfs;
         mounts::make_directories(rootfs)?;
-        let mut directories = places(&rootfs.lower_base, &rootfs.lower)?;
+        let mut directories = resolve_layer_paths(&rootfs.lower_base, &rootfs.lower)?;
         directories.extend(rootfs.upper.parent().map(Path::to_owned));
-        let _covered = self.cover(directories)?;
+        let _covered = self.idmap_directories(directories)?;
         let mounted = self.ids.as_root(|| mounts::mount_overlay(rootfs));
         mounted.map_err(|source| KernelError::System { call: "capset", source })?.map_err(|error| match error {
             // Before Linux 5.19, overlayfs does not accept idmapped layers.
@@ -192,19 +193,19 @@ impl Furniture<'_> {
     }
 
     /// Adds the default mounts, except where the user mounts something else.
-    fn add_usual(&mut self) -> Result<()> {
+    fn add_default_mounts(&mut self) -> Result<()> {
         let config = self.config;
         let is_free =
             |target: &str| !config.mounts.iter().any(|mount| Path::new(target).starts_with(Path::new(&mount.target)));
-        let sys = format!("{QUIET},ro");
+        let sys = format!("{PSEUDO_FS_OPTIONS},ro");
         let shared_memory = match &config.shm {
-            Shm::Private(size) => Some(format!("{QUIET},mode=1777,size={size}")),
+            Shm::Private(size) => Some(format!("{PSEUDO_FS_OPTIONS},mode=1777,size={size}")),
             Shm::Path(_) | Shm::Missing => None,
         };
         // Of a namespace that is the host's, it gets neither message queues nor cgroups.
-        let queues = (config.namespaces.ipc != Namespace::Host).then_some(QUIET);
+        let queues = (config.namespaces.ipc != Namespace::Host).then_some(PSEUDO_FS_OPTIONS);
         let usual = [
-            ("proc", "/proc", Some(QUIET)),
+            ("proc", "/proc", Some(PSEUDO_FS_OPTIONS)),
             ("tmpfs", "/dev", Some("nosuid,strictatime,mode=755,size=65536k")),
             ("devpts", "/dev/pts", Some("nosuid,noexec,newinstance,ptmxmode=0666,mode=0620,gid=5")),
             ("tmpfs", "/dev/shm", shared_memory.as_deref()),
@@ -213,23 +214,27 @@ impl Furniture<'_> {
         ];
         for (kind, target, options) in usual {
             if let Some(options) = options.filter(|_| is_free(target)) {
-                self.add_new(What::FileSystem { kind: kind.to_owned(), source: kind.to_owned() }, target, options);
+                self.add_new(
+                    MountSourceKind::FileSystem { kind: kind.to_owned(), source: kind.to_owned() },
+                    target,
+                    options,
+                );
             }
         }
         if config.namespaces.cgroup != Namespace::Host && is_free("/sys/fs/cgroup") {
-            self.add_new(What::Cgroups, "/sys/fs/cgroup", if config.writable_cgroups { "" } else { "ro" });
+            self.add_new(MountSourceKind::Cgroups, "/sys/fs/cgroup", if config.writable_cgroups { "" } else { "ro" });
         }
         match &config.shm {
             Shm::Path(path) if is_free("/dev/shm") => {
                 let (opened, _) = open_source(path, "")?;
-                self.add_copy("/dev/shm", path, copied(path, &opened, false)?, Propagation::default());
+                self.add_copy("/dev/shm", path, clone_mount(path, &opened, false)?, Propagation::default());
                 Ok(())
             }
             _ => Ok(()),
         }
     }
 
-    fn add_new(&mut self, what: What, target: &str, options: &str) {
+    fn add_new(&mut self, what: MountSourceKind, target: &str, options: &str) {
         let options: Vec<String> = options.split(',').map(str::to_owned).collect();
         self.mounts.push(bundle::Mount { target: target.to_owned(), what, options: Options::parse(&options) });
         self.copies.push(None);
@@ -238,7 +243,7 @@ impl Furniture<'_> {
     fn add_copy(&mut self, target: &str, source: &Path, copy: OwnedFd, propagation: Propagation) {
         let mut options = Options::parse(&["bind".to_owned()]);
         options.propagation.push(mounts::propagation_flags(propagation));
-        let what = What::Bind { source: source.to_owned(), ids: None };
+        let what = MountSourceKind::Bind { source: source.to_owned(), ids: None };
         self.mounts.push(bundle::Mount { target: target.to_owned(), what, options });
         self.copies.push(Some(copy));
     }
@@ -249,9 +254,9 @@ impl Furniture<'_> {
         match &wanted.kind {
             MountKind::Tmpfs { options } => {
                 let read_only = if wanted.read_only { ",ro" } else { "" };
-                let options = format!("mode=1777,{QUIET},{options}{read_only}");
+                let options = format!("mode=1777,{PSEUDO_FS_OPTIONS},{options}{read_only}");
                 self.add_new(
-                    What::FileSystem { kind: "tmpfs".to_owned(), source: "tmpfs".to_owned() },
+                    MountSourceKind::FileSystem { kind: "tmpfs".to_owned(), source: "tmpfs".to_owned() },
                     target,
                     &options,
                 );
@@ -270,12 +275,12 @@ impl Furniture<'_> {
                 ..
             } => {
                 if matches!(propagation, Propagation::Shared | Propagation::Rshared) {
-                    warnings.push(propagation::not_seen(target, "it has a user namespace of its own"));
+                    warnings.push(propagation::propagation_warning(target, "it has a user namespace of its own"));
                 }
                 let (opened, _) = open_source(source, subpath)?;
-                let copy = copied(source, &opened, *recursive)?;
+                let copy = clone_mount(source, &opened, *recursive)?;
                 if *own_ids {
-                    self.show(source, &copy)?;
+                    self.apply_idmap(source, &copy)?;
                 }
                 let flags = [
                     (wanted.read_only, libc::MOUNT_ATTR_RDONLY),
@@ -284,7 +289,7 @@ impl Furniture<'_> {
                     (*noexec, libc::MOUNT_ATTR_NOEXEC),
                 ];
                 let flags = flags.into_iter().filter(|(asked, _)| *asked).fold(0, |flags, (_, flag)| flags | flag);
-                restrict(source, &copy, flags, *recursive && !writable_below)?;
+                set_mount_attributes(source, &copy, flags, *recursive && !writable_below)?;
                 self.add_copy(target, source, copy, *propagation);
             }
         }
@@ -292,11 +297,11 @@ impl Furniture<'_> {
     }
 
     fn add_image(&mut self, target: &str, layers: &Layers, subpath: &str) -> Result<()> {
-        let _covered = self.cover(places(&layers.base, &layers.names)?)?;
-        let shown = mounts::show_image(&self.config.rootfs, layers)?;
+        let _covered = self.idmap_directories(resolve_layer_paths(&layers.base, &layers.names)?)?;
+        let shown = mounts::mount_image(&self.config.rootfs, layers)?;
         let (opened, _) = open_source(shown.path(), subpath)?;
-        let copy = copied(shown.path(), &opened, false)?;
-        restrict(shown.path(), &copy, libc::MOUNT_ATTR_RDONLY, false)?;
+        let copy = clone_mount(shown.path(), &opened, false)?;
+        set_mount_attributes(shown.path(), &copy, libc::MOUNT_ATTR_RDONLY, false)?;
         self.add_copy(target, shown.path(), copy, Propagation::default());
         Ok(())
     }
@@ -306,14 +311,14 @@ impl Furniture<'_> {
         let config = self.config;
         for file in &config.files {
             let (opened, _) = open_source(&file.source, "")?;
-            let copy = copied(&file.source, &opened, false)?;
-            self.show(&file.source, &copy)?;
-            restrict(&file.source, &copy, if file.read_only { libc::MOUNT_ATTR_RDONLY } else { 0 }, false)?;
+            let copy = clone_mount(&file.source, &opened, false)?;
+            self.apply_idmap(&file.source, &copy)?;
+            set_mount_attributes(&file.source, &copy, if file.read_only { libc::MOUNT_ATTR_RDONLY } else { 0 }, false)?;
             self.add_copy(&file.target, &file.source, copy, Propagation::default());
         }
         for device in &config.devices {
             let (opened, _) = open_source(&device.source, "")?;
-            let copy = copied(&device.source, &opened, false)?;
+            let copy = clone_mount(&device.source, &opened, false)?;
             self.add_copy(&device.target, &device.source, copy, Propagation::default());
         }
         Ok(())
@@ -325,7 +330,7 @@ impl Furniture<'_> {
         if config.memory_files.is_empty() {
             return Ok(None);
         }
-        let own = |file: &MemoryFile| match self.ids.outside((file.uid, file.gid)) {
+        let own = |file: &MemoryFile| match self.ids.host_ids_of((file.uid, file.gid)) {
             Some((uid, gid)) => Ok(MemoryFile { uid, gid, ..file.clone() }),
             None => Err(KernelError::Config(format!(
                 "the owner of {} ({}:{}) is outside the container's ID range",
@@ -333,13 +338,13 @@ impl Furniture<'_> {
             ))),
         };
         let files = config.memory_files.iter().map(own).collect::<Result<Vec<_>>>()?;
-        let directory = mounts::aside(&config.rootfs);
+        let directory = mounts::run_blocking(&config.rootfs);
         let made = mounts::mount_memory_files(&directory, &files, config)?;
         for (index, file) in files.iter().enumerate() {
             let source = directory.join(index.to_string());
             let (opened, _) = open_source(&source, "")?;
-            let copy = copied(&source, &opened, false)?;
-            restrict(&source, &copy, libc::MOUNT_ATTR_RDONLY, false)?;
+            let copy = clone_mount(&source, &opened, false)?;
+            set_mount_attributes(&source, &copy, libc::MOUNT_ATTR_RDONLY, false)?;
             self.add_copy(&file.target, &source, copy, Propagation::default());
         }
         umount2(&directory, MntFlags::MNT_DETACH).map_err(|error| file_error("unmount", &directory, error.into()))?;
@@ -371,7 +376,7 @@ impl Furniture<'_> {
             domainname: config.domainname.clone().filter(|_| has_own_names),
             mounts: std::mem::take(&mut self.mounts),
             mount_label: Some(config.rootfs.label.clone()).filter(|label| !label.is_empty()),
-            devices: config.device_nodes.iter().map(node).collect(),
+            devices: config.device_nodes.iter().map(to_bundle_node).collect(),
             sysctls: config.sysctls.clone(),
             masked_paths: config.masked_paths.clone(),
             read_only_paths: config.read_only_paths.clone(),
@@ -410,7 +415,7 @@ impl Furniture<'_> {
 }
 
 /// Where the layers are that have these names, which may be links.
-fn places(base: &Path, names: &[String]) -> Result<Vec<PathBuf>> {
+fn resolve_layer_paths(base: &Path, names: &[String]) -> Result<Vec<PathBuf>> {
     let place = |name: &String| {
         let path = base.join(name);
         fs::canonicalize(&path).map_err(|source| file_error("find", &path, source))
@@ -419,21 +424,21 @@ fn places(base: &Path, names: &[String]) -> Result<Vec<PathBuf>> {
 }
 
 /// Copies what the host has mounted at an opened path.
-fn copied(path: &Path, opened: &OwnedFd, recursive: bool) -> Result<OwnedFd> {
-    let copy = || mount_api::copy_mounts(&CString::new(descriptor_path(opened))?, recursive);
+fn clone_mount(path: &Path, opened: &OwnedFd, recursive: bool) -> Result<OwnedFd> {
+    let copy = || mount_api::clone_tree(&CString::new(descriptor_path(opened))?, recursive);
     copy().map_err(|source| KernelError::MountSource { path: path.to_owned(), source })
 }
 
 /// Sets `MOUNT_ATTR_…`, and with `below` on all that is mounted below, too.
-fn restrict(path: &Path, copy: &OwnedFd, flags: u64, below: bool) -> Result<()> {
+fn set_mount_attributes(path: &Path, copy: &OwnedFd, flags: u64, below: bool) -> Result<()> {
     if flags == 0 {
         return Ok(());
     }
-    mount_api::change(copy.as_fd(), below, (flags, 0), None)
+    mount_api::set_attributes(copy.as_fd(), below, (flags, 0), None)
         .map_err(|source| KernelError::MountSource { path: path.to_owned(), source })
 }
 
-fn node(wanted: &DeviceNode) -> Node {
+fn to_bundle_node(wanted: &DeviceNode) -> Node {
     Node {
         path: wanted.target.clone(),
         kind: if wanted.kind == 'b' { SFlag::S_IFBLK } else { SFlag::S_IFCHR },

@@ -54,21 +54,21 @@ pub(crate) struct Root {
 impl Root {
     /// Opens the directory itself (which is the host's, and trusted).
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        Ok(Self::of(open(path, directory_flags(), Mode::empty())?))
+        Ok(Self::from_fd(open(path, directory_flags(), Mode::empty())?))
     }
 
     /// A directory that is open already.
-    pub(crate) fn of(fd: OwnedFd) -> Self {
+    pub(crate) fn from_fd(fd: OwnedFd) -> Self {
         Self { fd, ids: None }
     }
 
     /// The same, for a process that does not see the files' owners as the container does.
-    pub(crate) fn shown_by(self, ids: Option<OwnIds>) -> Self {
+    pub(crate) fn with_id_map(self, ids: Option<OwnIds>) -> Self {
         Self { ids, ..self }
     }
 
     /// The same root once more.
-    pub(crate) fn again(&self) -> io::Result<Self> {
+    pub(crate) fn try_clone(&self) -> io::Result<Self> {
         Ok(Self { fd: self.fd.try_clone()?, ids: self.ids })
     }
 
@@ -90,7 +90,7 @@ impl Root {
             }
             let directory = parents.last().unwrap_or(&self.fd).as_fd();
             let last = rest.is_empty();
-            match step(directory, &name, last, missing)? {
+            match open_component(directory, &name, last, missing)? {
                 Step::Opened(fd) => parents.push(fd),
                 Step::Link(target) => {
                     links_left = links_left.checked_sub(1).ok_or(Errno::ELOOP)?;
@@ -135,7 +135,7 @@ fn directory_flags() -> OFlag {
 }
 
 /// One component. A directory in the middle of a path costs one system call.
-fn step(directory: BorrowedFd<'_>, name: &str, last: bool, missing: Missing) -> io::Result<Step> {
+fn open_component(directory: BorrowedFd<'_>, name: &str, last: bool, missing: Missing) -> io::Result<Step> {
     // Several times, because another process may make or remove the entry between our calls.
     for _ in 0..16 {
         let flags = if last { OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC } else { directory_flags() };

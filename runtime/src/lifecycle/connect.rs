@@ -7,7 +7,7 @@ use skep_net::{DnsPorts, Endpoint, Sandbox, SandboxId};
 use crate::error::{Error, Result};
 use crate::files;
 use crate::launch::Launch;
-use crate::lifecycle::network::{Joined, wanted_endpoints};
+use crate::lifecycle::network::{JoinedNetworks, effective_endpoints};
 use crate::lifecycle::{hosts, shared_files};
 use crate::records::config::{ContainerRecord, EndpointConfig, NetworkMode};
 use crate::runtime::Runtime;
@@ -20,7 +20,7 @@ impl Runtime {
     /// [`Error::AlreadyConnected`], [`Error::InvalidConfig`] for one that has no network of its own, or the network cannot be
     /// joined: then everything is as before.
     pub fn connect_network(&self, name_or_id: &str, mut endpoint: EndpointConfig) -> Result<()> {
-        self.name_network(&mut endpoint);
+        self.record_network_name(&mut endpoint);
         self.change_networks(name_or_id, |record, endpoints| {
             let network = self.network_id(&endpoint);
             if let Some(known) = endpoints.iter_mut().find(|other| self.network_id(other) == network) {
@@ -76,7 +76,7 @@ impl Runtime {
     }
 
     /// Records the name of a local network that is given by its ID or an ID prefix.
-    pub(crate) fn name_network(&self, endpoint: &mut EndpointConfig) {
+    pub(crate) fn record_network_name(&self, endpoint: &mut EndpointConfig) {
         if endpoint.network.bytes().all(|byte| byte.is_ascii_hexdigit()) && endpoint.network_name.is_none() {
             let name = self.net().networks().get(&endpoint.network).ok().map(|network| network.name);
             endpoint.local_name = name.filter(|name| *name != endpoint.network);
@@ -98,7 +98,7 @@ impl Runtime {
         self.change_healed(&id, || {
             let (mut record, state) = self.load(&id)?.ok_or_else(|| Error::NoSuchContainer(id.clone()))?;
             let mut endpoints = match &record.config.network {
-                NetworkMode::Endpoints => wanted_endpoints(&record.config),
+                NetworkMode::Endpoints => effective_endpoints(&record.config),
                 NetworkMode::None => Vec::new(),
                 NetworkMode::Host | NetworkMode::Container(_) => {
                     return Err(Error::InvalidConfig(
@@ -113,14 +113,14 @@ impl Runtime {
             record.config.network = if endpoints.is_empty() { NetworkMode::None } else { NetworkMode::Endpoints };
             record.config.endpoints = endpoints;
             if state.status.is_active() {
-                self.rewire(&record)?;
+                self.apply_network_changes(&record)?;
             }
             files::store(&self.paths(&id).record(), &record)
         })
     }
 
     /// Gives a running container the networks that its record says: links, names, name server.
-    fn rewire(&self, record: &ContainerRecord) -> Result<()> {
+    fn apply_network_changes(&self, record: &ContainerRecord) -> Result<()> {
         let before = self.net().sandbox(&SandboxId::new(&record.id)?)?;
         let joined = self.rejoin_networks(record, before.as_ref().is_some_and(|it| !it.ports.is_empty()))?;
         let legs = |sandbox: &Option<Sandbox>| sandbox.as_ref().map_or_else(Vec::new, |it| it.endpoints.clone());
@@ -132,25 +132,25 @@ impl Runtime {
             [("connect", &joined.sandbox, but(&new, &old)), ("disconnect", &before, but(&old, &new))]
         {
             if let Some(sandbox) = sandbox {
-                self.journal().legs(action, &Sandbox { endpoints: changed, ..sandbox.clone() });
+                self.journal().record_endpoint_events(action, &Sandbox { endpoints: changed, ..sandbox.clone() });
             }
         }
-        self.renew_hosts(record, &joined, &old)?;
-        self.renew_links(record, &joined);
-        self.renew_name_server(record, &joined)
+        self.update_hosts_file(record, &joined, &old)?;
+        self.update_linking_containers(record, &joined);
+        self.update_dns_server(record, &joined)
     }
 
     /// Changes the lines of /etc/hosts that name the container itself; what the container has put there stays.
-    fn renew_hosts(&self, record: &ContainerRecord, joined: &Joined, old: &[Endpoint]) -> Result<()> {
+    fn update_hosts_file(&self, record: &ContainerRecord, joined: &JoinedNetworks, old: &[Endpoint]) -> Result<()> {
         let gone: Vec<_> = old.iter().flat_map(Endpoint::addresses).collect();
         let names = hosts::own_names(&self.hostname(record), record.config.domainname.as_deref());
         let own: Vec<_> =
             joined.addresses(&record.config).into_iter().map(|address| (address, names.clone())).collect();
-        shared_files::change(&self.paths(&record.id).hosts(), |text| hosts::with_own(text, &gone, &own))
+        shared_files::change(&self.paths(&record.id).hosts(), |text| hosts::replace_own_entries(text, &gone, &own))
     }
 
     /// Points the container at the embedded DNS server for its networks. Once it has that server, it keeps it.
-    fn renew_name_server(&self, record: &ContainerRecord, joined: &Joined) -> Result<()> {
+    fn update_dns_server(&self, record: &ContainerRecord, joined: &JoinedNetworks) -> Result<()> {
         let paths = self.paths(&record.id);
         let mut launch = Launch::load(&paths)?;
         let has_server = launch.dns.is_some();
@@ -159,7 +159,7 @@ impl Runtime {
         }
         launch.dns = Some(joined.dns_settings(self.net(), &record.config));
         launch.store(&paths)?;
-        let ports: DnsPorts = match self.ask_for(&record.id, &Request::Names) {
+        let ports: DnsPorts = match self.query_shim(&record.id, &Request::Names) {
             Ok(answer) => serde_json::from_slice(&answer).map_err(|_| Error::ShimLost(record.id.clone()))?,
             Err(Error::Refused(reason)) => {
                 // One of an earlier release, say.

@@ -18,11 +18,11 @@ use crate::error_chain::DisplayChain;
 use crate::files;
 use crate::kernel::Layers;
 use crate::kernel::copy_tree;
-use crate::kernel::filesystem::set_apart;
+use crate::kernel::filesystem::unshare_mounts;
 use crate::kernel::quota;
 use crate::kernel::selinux;
 use crate::kernel::walk::{Links, Missing, Root, descriptor_path, kind_of};
-use crate::records::volume_options::Source;
+use crate::records::volume_options::VolumeMountSource;
 
 /// Fills the empty directory `data` of a volume with the image's contents at `target`, including ownership and modes.
 /// This is atomic: a kill leaves it empty. An image without such a directory leaves the volume empty. If the volume is
@@ -40,8 +40,8 @@ pub(crate) fn fill(image: &Image, target: &str, data: &Path, mounted: bool) -> R
     let failed = || Error::file("fill volume", data);
     let staged = data.with_file_name("_data.new");
     files::remove_tree(&staged)?;
-    fs::create_dir(&staged).and_then(|()| same_owner_and_mode(data, &staged)).map_err(failed())?;
-    quota::take_over(data, &staged).map_err(failed())?;
+    fs::create_dir(&staged).and_then(|()| copy_owner_and_mode(data, &staged)).map_err(failed())?;
+    quota::inherit_project(data, &staged).map_err(failed())?;
     into(&staged)?;
     if let Some(label) = selinux::shared_label() {
         selinux::relabel(&staged, &label).map_err(failed())?;
@@ -57,7 +57,7 @@ pub(crate) fn fill(image: &Image, target: &str, data: &Path, mounted: bool) -> R
 }
 
 /// For an image that has nothing there: the volume's directory stays as it was.
-fn same_owner_and_mode(source: &Path, target: &Path) -> io::Result<()> {
+fn copy_owner_and_mode(source: &Path, target: &Path) -> io::Result<()> {
     let status = fs::metadata(source)?;
     chown(target, Some(status.uid()), Some(status.gid()))?;
     fs::set_permissions(target, fs::Permissions::from_mode(status.mode() & 0o7777))
@@ -67,8 +67,8 @@ fn same_owner_and_mode(source: &Path, target: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// As [`fill`].
-pub(crate) fn fill_below(image: &Image, target: &str, data: &Path, subpath: &str) -> Result<()> {
-    copy_up(image, target, data.parent().unwrap_or(data), data, || empty_directory(data, subpath))
+pub(crate) fn fill_subpath(image: &Image, target: &str, data: &Path, subpath: &str) -> Result<()> {
+    copy_up(image, target, data.parent().unwrap_or(data), data, || open_if_empty(data, subpath))
 }
 
 /// Fills a volume backed by its own mount (or `subpath` of it), if it exists and is empty. It is mounted temporarily
@@ -76,18 +76,24 @@ pub(crate) fn fill_below(image: &Image, target: &str, data: &Path, subpath: &str
 ///
 /// # Errors
 /// As [`fill`], or it cannot be mounted.
-pub(crate) fn fill_elsewhere(image: &Image, target: &str, source: &Source, subpath: &str, place: &Path) -> Result<()> {
+pub(crate) fn fill_external(
+    image: &Image,
+    target: &str,
+    source: &VolumeMountSource,
+    subpath: &str,
+    place: &Path,
+) -> Result<()> {
     let data = place.join("volume");
     fs::create_dir_all(&data).map_err(Error::file("create directory", &data))?;
     let filled = copy_up(image, target, place, &data, || {
         source.mount(&data).map_err(|error| io::Error::other(DisplayChain(&error).to_string()))?;
-        empty_directory(&data, subpath)
+        open_if_empty(&data, subpath)
     });
     fs::remove_dir(&data).ok();
     filled
 }
 
-fn empty_directory(data: &Path, subpath: &str) -> io::Result<Option<fs::File>> {
+fn open_if_empty(data: &Path, subpath: &str) -> io::Result<Option<fs::File>> {
     let found = match Root::open(data)?.walk(subpath, Links::Follow, Missing::Fail) {
         Ok(found) => found,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -118,10 +124,10 @@ fn copy_up(
     let failed = Error::file("fill volume", data);
     let mount_point = place.join(".image");
     let work = || -> io::Result<()> {
-        set_apart()?;
-        let shown = layers.show(&mount_point)?;
+        unshare_mounts()?;
+        let shown = layers.mount_read_only(&mount_point)?;
         let root = Root::open(shown.path())?;
-        copy_path(&root, target, open).map_err(|error| in_path(error, target))
+        copy_path(&root, target, open).map_err(|error| with_path_context(error, target))
     };
     let outcome = std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().spawn_scoped(scope, work)?;
@@ -131,7 +137,7 @@ fn copy_up(
     outcome.map_err(failed)
 }
 
-fn in_path(error: io::Error, path: &str) -> io::Error {
+fn with_path_context(error: io::Error, path: &str) -> io::Error {
     io::Error::new(error.kind(), format!("{path}: {error}"))
 }
 

@@ -16,15 +16,15 @@ use crate::docker_paths;
 use crate::error::{Error, Result};
 use crate::files::{self, Durability, FileLock};
 use crate::kernel::quota;
-use crate::lifecycle::user_namespace::Wanted;
+use crate::lifecycle::user_namespace::UsernsMode;
 use crate::lifecycle::{copy_up, hosts, network};
 use crate::logs::settings;
 use crate::records::config::{self, ContainerConfig, ContainerRecord, MountPoint, MountSpec, MountType, NetworkMode};
-use crate::records::name_generator::made_up_name;
+use crate::records::name_generator::generate_name;
 use crate::records::resolve;
 use crate::records::roots::{ContainerPaths, Roots, cgroup_below_root};
 use crate::records::state::ContainerState;
-use crate::records::volume_options::{Source, check_subpath};
+use crate::records::volume_options::{VolumeMountSource, check_subpath};
 use crate::runtime::Runtime;
 
 /// Maximum number of volumes that an image can declare. Creating them blocks other volume operations, and they appear
@@ -47,7 +47,7 @@ impl Runtime {
     /// [`Error::Image`] when there is no such image (pull it first), [`Error::NameConflict`], and
     /// everything that is wrong with the configuration. Nothing is left behind then.
     pub fn create(&self, config: &ContainerConfig) -> Result<Created> {
-        self.make(config, false)
+        self.create_container(config, false)
     }
 
     /// As [`Self::create`], for a caller that starts the container next. The start syncs to disk for both: a power cut
@@ -56,10 +56,10 @@ impl Runtime {
     /// # Errors
     /// As [`Self::create`].
     pub fn create_for_start(&self, config: &ContainerConfig) -> Result<Created> {
-        self.make(config, true)
+        self.create_container(config, true)
     }
 
-    fn make(&self, config: &ContainerConfig, starts: bool) -> Result<Created> {
+    fn create_container(&self, config: &ContainerConfig, starts: bool) -> Result<Created> {
         let mut config = config.clone();
         network::normalise(&mut config);
         // The cgroup parent is fixed at creation, whatever later commands are configured with.
@@ -68,9 +68,9 @@ impl Runtime {
         let (image, _lease) = self.images().resolve_pinned(&config.image)?;
         let mut resolved = resolve::resolve(&config, &image.config)?;
         validate(&config)?;
-        self.name_shared_by_ids(&mut config);
-        config.endpoints.iter_mut().for_each(|endpoint| self.name_network(endpoint));
-        resolved.own_ids = self.given_ids(&config)?;
+        self.resolve_namespace_owners(&mut config);
+        config.endpoints.iter_mut().for_each(|endpoint| self.record_network_name(endpoint));
+        resolved.own_ids = self.inherited_id_range(&config)?;
         let id = match config.id.take() {
             Some(id) if skep_common::names::is_id(&id) && !self.paths(&id).directory.exists() => id,
             Some(id) => return Err(Error::InvalidConfig(format!("container id {id} cannot be used"))),
@@ -78,8 +78,8 @@ impl Runtime {
         };
         self.resolve_links(&mut config)?;
         let paths = self.paths(&id);
-        let lock = claim(&paths)?;
-        let made = self.reserve(config.name.clone().as_deref(), &id).and_then(|name| {
+        let lock = create_and_lock_directory(&paths)?;
+        let made = self.reserve_or_generate_name(config.name.clone().as_deref(), &id).and_then(|name| {
             let record = ContainerRecord {
                 version: config::VERSION,
                 id: id.clone(),
@@ -90,7 +90,7 @@ impl Runtime {
                 resolved,
                 mounts: Vec::new(),
             };
-            self.fill(record, &image, starts).map(|()| name)
+            self.create_mounts_and_record(record, &image, starts).map(|()| name)
         });
         match made {
             Ok(name) => {
@@ -105,13 +105,13 @@ impl Runtime {
         }
     }
 
-    fn reserve(&self, wanted: Option<&str>, id: &str) -> Result<String> {
+    fn reserve_or_generate_name(&self, wanted: Option<&str>, id: &str) -> Result<String> {
         if let Some(name) = wanted.filter(|name| !name.is_empty()) {
             let name = name.strip_prefix('/').unwrap_or(name);
             return self.reserve_name(name, id).map(|()| name.to_owned());
         }
         for attempt in 0.. {
-            let name = made_up_name(attempt);
+            let name = generate_name(attempt);
             match self.reserve_name(&name, id) {
                 Err(Error::NameConflict { .. }) if attempt < 20 => {}
                 outcome => return outcome.map(|()| name),
@@ -120,27 +120,27 @@ impl Runtime {
         Err(Error::InvalidName(String::new()))
     }
 
-    fn fill(&self, record: ContainerRecord, image: &Image, starts: bool) -> Result<()> {
-        let mut points = self.wanted_mounts(&record.config)?;
-        add_volumes(&image.config, &mut points)?;
+    fn create_mounts_and_record(&self, record: ContainerRecord, image: &Image, starts: bool) -> Result<()> {
+        let mut points = self.requested_mounts(&record.config)?;
+        add_image_volumes(&image.config, &mut points)?;
         // Until the record is there: from then on the images are in use.
         let _images = points.iter_mut().map(|point| self.pin_image(point)).collect::<Result<Vec<_>>>()?;
         // Before the lock that all volumes have in common: a server may take its time.
-        points.iter().try_for_each(|point| self.fill_elsewhere(point, image, &record.id))?;
+        points.iter().try_for_each(|point| self.fill_external_volume(point, image, &record.id))?;
         // Held until the record is there: from then on the volumes are in use.
         let _volumes = match points.iter().any(|point| matches!(point.kind, MountType::Volume { .. })) {
             true => Some(self.volumes().lock()?),
             false => None,
         };
-        let anonymous: Vec<String> = points.iter_mut().filter_map(name_volume).collect();
+        let anonymous: Vec<String> = points.iter_mut().filter_map(name_anonymous_volume).collect();
         let note = self.paths(&record.id).new_volumes();
         if !anonymous.is_empty() {
-            files::store_for_now(&note, &anonymous)?;
+            files::store_volatile(&note, &anonymous)?;
         }
         let outcome = points
             .iter_mut()
-            .try_for_each(|point| self.provide(point, image))
-            .and_then(|()| self.enter(ContainerRecord { mounts: points, ..record }, starts));
+            .try_for_each(|point| self.prepare_mount_source(point, image))
+            .and_then(|()| self.write_new_container(ContainerRecord { mounts: points, ..record }, starts));
         if outcome.is_ok() && !anonymous.is_empty() {
             // The file is ignored once the record exists.
             files::remove_file(&note).ok();
@@ -149,17 +149,17 @@ impl Runtime {
     }
 
     /// Puts a container on disk; from the last step on, it is there.
-    fn enter(&self, mut record: ContainerRecord, starts: bool) -> Result<()> {
+    fn write_new_container(&self, mut record: ContainerRecord, starts: bool) -> Result<()> {
         let paths = self.paths(&record.id);
         files::make_directory(&paths.upper())?;
         files::make_directory(&paths.work())?;
         fs::set_permissions(paths.upper(), <fs::Permissions as std::os::unix::fs::PermissionsExt>::from_mode(0o755))
             .map_err(Error::file("change mode of", paths.upper()))?;
-        if let Some(bytes) = resolve::own_files(&record.config.storage_opt)? {
+        if let Some(bytes) = resolve::storage_size_limit(&record.config.storage_opt)? {
             quota::limit(&record.id, &paths.directory, &[paths.upper(), paths.work()], bytes)?;
         }
         // Held until the record is there: from then on its ids are in use.
-        let _ids = self.take_ids(&mut record)?;
+        let _ids = self.allocate_id_range(&mut record)?;
         let (of_state, of_record) = match record.config.auto_remove || starts {
             // After a power cut it only has to be known as one that is removed, or was being started.
             true => (Durability::Volatile, Durability::Whole),
@@ -175,7 +175,7 @@ impl Runtime {
 
     /// The requested mounts plus those from `--volumes-from`, where the last one wins. These replace anonymous volumes,
     /// as they replace an image's.
-    fn wanted_mounts(&self, config: &ContainerConfig) -> Result<Vec<MountPoint>> {
+    fn requested_mounts(&self, config: &ContainerConfig) -> Result<Vec<MountPoint>> {
         let mut points = Vec::new();
         for MountSpec { kind, target, read_only } in &config.mounts {
             let target = mount_point::target(target).ok_or_else(|| {
@@ -216,29 +216,29 @@ impl Runtime {
 
     /// Fills a volume backed by its own mount from the image. A tmpfs volume is skipped: it would lose the files at
     /// once.
-    fn fill_elsewhere(&self, point: &MountPoint, image: &Image, id: &str) -> Result<()> {
+    fn fill_external_volume(&self, point: &MountPoint, image: &Image, id: &str) -> Result<()> {
         let MountType::Volume { name, no_copy: false, options, subpath, .. } = &point.kind else { return Ok(()) };
         let source = match self.volumes().get(name) {
-            Ok(volume) => Source::of(&volume.options)?,
-            Err(Error::NoSuchVolume(_)) => Source::of(options)?,
+            Ok(volume) => VolumeMountSource::from_options(&volume.options)?,
+            Err(Error::NoSuchVolume(_)) => VolumeMountSource::from_options(options)?,
             Err(error) => return Err(error),
         };
         match source.filter(|source| !source.is_memory()) {
-            Some(source) => copy_up::fill_elsewhere(image, &point.target, &source, subpath, &self.paths(id).directory),
+            Some(source) => copy_up::fill_external(image, &point.target, &source, subpath, &self.paths(id).directory),
             None => Ok(()),
         }
     }
 
     /// Makes what a mount comes from: the volume, or the host's directory.
-    fn provide(&self, point: &mut MountPoint, image: &Image) -> Result<()> {
+    fn prepare_mount_source(&self, point: &mut MountPoint, image: &Image) -> Result<()> {
         match &mut point.kind {
             MountType::Volume { name, no_copy, labels, options, subpath } => {
                 let (volume, made) = self.volumes().ensure(name, labels, options, point.anonymous)?;
-                if *no_copy || Source::of(&volume.options)?.is_some() {
+                if *no_copy || VolumeMountSource::from_options(&volume.options)?.is_some() {
                     return Ok(());
                 }
                 if !subpath.is_empty() {
-                    return copy_up::fill_below(image, &point.target, &volume.mountpoint, subpath);
+                    return copy_up::fill_subpath(image, &point.target, &volume.mountpoint, subpath);
                 }
                 let empty = fs::read_dir(&volume.mountpoint).is_ok_and(|mut entries| entries.next().is_none());
                 if empty {
@@ -251,7 +251,7 @@ impl Runtime {
                     let message = format!("invalid mount path: '{}' mount path must be absolute", source.display());
                     return Err(Error::InvalidConfig(message));
                 }
-                provide_source(self.roots(), source, point.read_only, *create_source)?;
+                ensure_bind_source(self.roots(), source, point.read_only, *create_source)?;
             }
             MountType::Image { .. } | MountType::Tmpfs { .. } => {}
         }
@@ -260,7 +260,7 @@ impl Runtime {
 }
 
 /// Makes up a name for a volume that has none, and returns it.
-fn name_volume(point: &mut MountPoint) -> Option<String> {
+fn name_anonymous_volume(point: &mut MountPoint) -> Option<String> {
     match &mut point.kind {
         MountType::Volume { name, .. } if name.is_empty() => {
             *name = skep_common::names::random_id();
@@ -271,7 +271,7 @@ fn name_volume(point: &mut MountPoint) -> Option<String> {
 }
 
 /// Adds the volumes that an image asks for, where nothing else is mounted.
-fn add_volumes(image: &ImageConfig, points: &mut Vec<MountPoint>) -> Result<()> {
+fn add_image_volumes(image: &ImageConfig, points: &mut Vec<MountPoint>) -> Result<()> {
     if image.volumes.len() > IMAGE_VOLUMES_MAX {
         return Err(Error::InvalidConfig(format!(
             "the image declares {} volumes, but the limit is {IMAGE_VOLUMES_MAX}: rebuild it with fewer",
@@ -294,14 +294,16 @@ fn add_volumes(image: &ImageConfig, points: &mut Vec<MountPoint>) -> Result<()> 
 }
 
 /// Ensures that the bind sources exist on the host. Runs at every start, because sources on a tmpfs vanish at reboot.
-pub(crate) fn provide_sources(roots: &Roots, mounts: &[MountPoint]) -> Result<()> {
+pub(crate) fn ensure_bind_sources(roots: &Roots, mounts: &[MountPoint]) -> Result<()> {
     mounts.iter().try_for_each(|point| match &point.kind {
-        MountType::Bind { source, create_source, .. } => provide_source(roots, source, point.read_only, *create_source),
+        MountType::Bind { source, create_source, .. } => {
+            ensure_bind_source(roots, source, point.read_only, *create_source)
+        }
         MountType::Volume { .. } | MountType::Image { .. } | MountType::Tmpfs { .. } => Ok(()),
     })
 }
 
-fn provide_source(roots: &Roots, source: &Path, read_only: bool, create: bool) -> Result<()> {
+fn ensure_bind_source(roots: &Roots, source: &Path, read_only: bool, create: bool) -> Result<()> {
     if roots.bind_source(source, read_only) != docker_paths::Source::Host {
         return Ok(());
     }
@@ -318,7 +320,7 @@ fn provide_source(roots: &Roots, source: &Path, read_only: bool, create: bool) -
 fn check_mount(mount: &MountSpec) -> Result<()> {
     match &mount.kind {
         MountType::Volume { name, options, subpath, .. } => {
-            Source::of(options)?;
+            VolumeMountSource::from_options(options)?;
             check_subpath(name, subpath)
         }
         MountType::Image { source, subpath, .. } => check_subpath(source, subpath),
@@ -327,7 +329,7 @@ fn check_mount(mount: &MountSpec) -> Result<()> {
 }
 
 /// Makes a container's directory, and takes its lock.
-fn claim(paths: &ContainerPaths) -> Result<FileLock> {
+fn create_and_lock_directory(paths: &ContainerPaths) -> Result<FileLock> {
     paths.directory.parent().into_iter().for_each(crate::kernel::filesystem::spread_directories);
     loop {
         files::make_directory(&paths.directory)?;
@@ -363,8 +365,8 @@ fn validate(config: &ContainerConfig) -> Result<()> {
     resolve::resources(&config.limits, &config.device_rules, skep_common::procfs::processor_count())?;
     config.device_requests.iter().try_for_each(DeviceRequest::check)?;
     config.mounts.iter().try_for_each(check_mount)?;
-    resolve::own_files(&config.storage_opt)?;
-    Wanted::of(&config.userns_mode)?;
+    resolve::storage_size_limit(&config.storage_opt)?;
+    UsernsMode::parse(&config.userns_mode)?;
     if config.auto_remove && config.restart != config::RestartPolicy::No {
         return invalid("can't create 'AutoRemove' container with restart policy".to_owned());
     }
@@ -379,7 +381,7 @@ fn validate(config: &ContainerConfig) -> Result<()> {
     {
         return invalid(format!("the working directory '{directory}' is invalid, it needs to be an absolute path"));
     }
-    if let Some(line) = config.extra_hosts.iter().find(|line| hosts::split_extra(line).is_none()) {
+    if let Some(line) = config.extra_hosts.iter().find(|line| hosts::parse_extra_host(line).is_none()) {
         return invalid(format!("invalid IP address in add-host: {line:?}"));
     }
     if let Some(variable) = config.env.iter().find(|it| it.starts_with('=') || it.is_empty() || it.contains('\0')) {
@@ -408,11 +410,11 @@ mod tests {
     fn an_image_has_its_volumes_once_and_not_without_end() {
         let image = |volumes: Vec<String>| ImageConfig { volumes, ..ImageConfig::default() };
         let mut points = Vec::new();
-        add_volumes(&image(["/a", "/a/", "relative", "/b"].map(str::to_owned).to_vec()), &mut points).unwrap();
-        add_volumes(&image(vec!["/b".to_owned(), "/c".to_owned()]), &mut points).unwrap();
+        add_image_volumes(&image(["/a", "/a/", "relative", "/b"].map(str::to_owned).to_vec()), &mut points).unwrap();
+        add_image_volumes(&image(vec!["/b".to_owned(), "/c".to_owned()]), &mut points).unwrap();
         assert_eq!(points.iter().map(|point| point.target.as_str()).collect::<Vec<_>>(), ["/a", "/b", "/c"]);
         let many = image((0..20_000).map(|number| format!("/{number}")).collect());
-        let refused = add_volumes(&many, &mut points).unwrap_err().to_string();
+        let refused = add_image_volumes(&many, &mut points).unwrap_err().to_string();
         assert!(refused.contains("asks for 20000 volumes") && points.len() == 3, "{refused}");
     }
 }

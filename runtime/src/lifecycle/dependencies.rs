@@ -8,7 +8,7 @@ use crate::runtime::Runtime;
 impl Runtime {
     /// Replaces the names of containers whose namespaces a new container shares with their IDs, because names can be
     /// reused. A container that does not exist yet is reported at start.
-    pub(super) fn name_shared_by_ids(&self, config: &mut ContainerConfig) {
+    pub(super) fn resolve_namespace_owners(&self, config: &mut ContainerConfig) {
         if let NetworkMode::Container(other) = &mut config.network
             && let Ok(id) = self.resolve(other)
         {
@@ -24,7 +24,7 @@ impl Runtime {
 
 /// Sorts containers so that each comes after those whose namespaces it joins or that it links to. A cycle is broken
 /// arbitrarily.
-pub(super) fn in_order(records: Vec<ContainerRecord>) -> Vec<ContainerRecord> {
+pub(super) fn sort_by_dependencies(records: Vec<ContainerRecord>) -> Vec<ContainerRecord> {
     let mut order = Vec::with_capacity(records.len());
     let mut seen = BTreeSet::new();
     (0..records.len()).for_each(|index| visit(index, &records, &mut seen, &mut order));
@@ -36,7 +36,7 @@ fn visit(index: usize, records: &[ContainerRecord], seen: &mut BTreeSet<usize>, 
     if !seen.insert(index) {
         return;
     }
-    for needed in needs(&records[index]) {
+    for needed in dependencies_of(&records[index]) {
         let named = records.iter().position(|other| other.name == needed);
         if let Some(other) = named.or_else(|| records.iter().position(|other| other.id.starts_with(needed))) {
             visit(other, records, seen, order);
@@ -46,13 +46,13 @@ fn visit(index: usize, records: &[ContainerRecord], seen: &mut BTreeSet<usize>, 
 }
 
 /// The containers that one names, by name or id.
-pub(super) fn needs(record: &ContainerRecord) -> Vec<&str> {
+pub(super) fn dependencies_of(record: &ContainerRecord) -> Vec<&str> {
     let links = record.config.endpoints.iter().flat_map(|endpoint| &endpoint.links);
-    shares(&record.config).chain(links.map(|link| link.container.as_str())).collect()
+    namespace_owners(&record.config).chain(links.map(|link| link.container.as_str())).collect()
 }
 
 /// The containers whose namespaces one shares, by name or id.
-pub(super) fn shares(config: &ContainerConfig) -> impl Iterator<Item = &str> {
+pub(super) fn namespace_owners(config: &ContainerConfig) -> impl Iterator<Item = &str> {
     let network = match &config.network {
         NetworkMode::Container(other) => Some(other.as_str()),
         NetworkMode::Endpoints | NetworkMode::Host | NetworkMode::None => None,
@@ -84,8 +84,9 @@ mod tests {
                 mounts: Vec::new(),
             }
         };
-        let order =
-            |records: Vec<ContainerRecord>| in_order(records).into_iter().map(|record| record.name).collect::<Vec<_>>();
+        let order = |records: Vec<ContainerRecord>| {
+            sort_by_dependencies(records).into_iter().map(|record| record.name).collect::<Vec<_>>()
+        };
         let records = vec![
             record("a", Some("c"), "container:b0"),
             record("b", Some("c"), ""),
@@ -96,7 +97,7 @@ mod tests {
         let circle = vec![record("a", Some("b"), ""), record("b", Some("a"), "")];
         assert_eq!(order(circle), ["b", "a"]);
         let alike = ContainerRecord { id: "db01".to_owned(), ..record("other", None, "") };
-        let ordered = in_order(vec![alike, record("web", Some("db"), ""), record("db", None, "")]);
+        let ordered = sort_by_dependencies(vec![alike, record("web", Some("db"), ""), record("db", None, "")]);
         assert_eq!(ordered[1].name, "db", "a name comes before the beginning of an id");
     }
 }

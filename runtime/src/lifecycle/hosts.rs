@@ -18,17 +18,17 @@ pub(crate) struct Hosts<'a> {
     pub(crate) own: Vec<(IpAddr, String)>,
 }
 
-const LOCAL: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::\tip6-localnet\n\
+const DEFAULT_HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::\tip6-localnet\n\
 ff00::\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
 
 /// /etc/hosts; `base` is the host's own file for containers in the host's network.
 pub(crate) fn hosts(base: Option<&str>, hosts: &Hosts<'_>) -> String {
-    let mut text = base.unwrap_or(LOCAL).to_owned();
+    let mut text = base.unwrap_or(DEFAULT_HOSTS).to_owned();
     if !text.ends_with('\n') {
         text.push('\n');
     }
     for line in hosts.extra {
-        let Some((name, address)) = split_extra(line) else { continue };
+        let Some((name, address)) = parse_extra_host(line) else { continue };
         match (address, hosts.host_gateway) {
             ("host-gateway", Some(gateway)) => _ = writeln!(text, "{gateway}\t{name}"),
             ("host-gateway", None) => {}
@@ -51,7 +51,7 @@ pub(crate) fn own_names(hostname: &str, domain: Option<&str>) -> String {
 }
 
 /// The same /etc/hosts with `own` in place of the lines that name the container at the addresses it had.
-pub(crate) fn with_own(text: &str, had: &[IpAddr], own: &[(IpAddr, String)]) -> String {
+pub(crate) fn replace_own_entries(text: &str, had: &[IpAddr], own: &[(IpAddr, String)]) -> String {
     let is_old = |line: &&str| {
         let address = line.split_whitespace().next().and_then(|word| word.parse().ok());
         address.is_some_and(|address| had.contains(&address))
@@ -65,7 +65,7 @@ pub(crate) fn with_own(text: &str, had: &[IpAddr], own: &[(IpAddr, String)]) -> 
 
 /// The same /etc/hosts with another address for the names of a linked container: its alias and its host name, by which its line is
 /// known, and what it is called now.
-pub(crate) fn with_address(text: &str, names: &str, address: IpAddr) -> String {
+pub(crate) fn replace_link_address(text: &str, names: &str, address: IpAddr) -> String {
     let renewed = |line: &str| match line.split_once('\t') {
         Some((_, others)) if others.split(' ').take(2).eq(names.split(' ').take(2)) => format!("{address}\t{names}\n"),
         _ => format!("{line}\n"),
@@ -74,7 +74,7 @@ pub(crate) fn with_address(text: &str, names: &str, address: IpAddr) -> String {
 }
 
 /// `name:address` or `name=address`, checked.
-pub(crate) fn split_extra(line: &str) -> Option<(&str, &str)> {
+pub(crate) fn parse_extra_host(line: &str) -> Option<(&str, &str)> {
     let (name, address) = line.split_once(['=', ':'])?;
     let address = address.trim_start_matches('[').trim_end_matches(']');
     let known = address == "host-gateway" || address.parse::<IpAddr>().is_ok();
@@ -166,15 +166,15 @@ mod tests {
         let text = "127.0.0.1\tlocalhost\n172.17.0.2\tweb\n10.0.0.5\tdb\n";
         let (old, new) = (IpAddr::from([172, 17, 0, 2]), IpAddr::from([172, 18, 0, 2]));
         let own = [(old, "web".to_owned()), (new, "web".to_owned())];
-        let both = with_own(text, &[old], &own);
+        let both = replace_own_entries(text, &[old], &own);
         assert_eq!(both, "127.0.0.1\tlocalhost\n10.0.0.5\tdb\n172.17.0.2\tweb\n172.18.0.2\tweb\n");
-        assert_eq!(with_own(&both, &[old, new], &[]), "127.0.0.1\tlocalhost\n10.0.0.5\tdb\n");
+        assert_eq!(replace_own_entries(&both, &[old, new], &[]), "127.0.0.1\tlocalhost\n10.0.0.5\tdb\n");
     }
 
     #[test]
     fn a_linked_container_moves() {
         let text = "127.0.0.1\tlocalhost\n172.17.0.2\tdb 0123 redis\n172.17.0.3\tweb\n";
-        let moved = with_address(text, "db 0123 redis", IpAddr::from([172, 17, 0, 9]));
+        let moved = replace_link_address(text, "db 0123 redis", IpAddr::from([172, 17, 0, 9]));
         assert_eq!(moved, "127.0.0.1\tlocalhost\n172.17.0.9\tdb 0123 redis\n172.17.0.3\tweb\n");
     }
 

@@ -11,12 +11,12 @@ use crate::records::config::ContainerRecord;
 use crate::runtime::Runtime;
 
 /// Docker's default size, in bytes.
-const SIZE: u64 = 64 << 20;
+const DEFAULT_SHM_SIZE: u64 = 64 << 20;
 
 impl Runtime {
     /// Where a container that is being started has its shared memory from. What others may share is mounted for them.
     pub(super) fn shared_memory(&self, record: &ContainerRecord) -> Result<Shm> {
-        let size = record.config.shm_size.unwrap_or(SIZE);
+        let size = record.config.shm_size.unwrap_or(DEFAULT_SHM_SIZE);
         Ok(match record.config.ipc_mode.as_str() {
             "host" => Shm::Path("/dev/shm".into()),
             "none" => Shm::Missing,

@@ -8,7 +8,7 @@ use crate::runtime::Runtime;
 
 impl Runtime {
     /// The labels of a container; `None` where it has none of its own.
-    pub(crate) fn labels(&self, record: &ContainerRecord) -> Result<Option<Labels>> {
+    pub(crate) fn selinux_labels(&self, record: &ContainerRecord) -> Result<Option<Labels>> {
         let mut options = resolve::security(&record.config)?.selinux;
         options.disable |= record.config.privileged;
         Ok(selinux::labels(&record.id, &options))
@@ -17,13 +17,13 @@ impl Runtime {
     /// Labels the files of a starting container and returns its labels. This covers its own directory, so that new
     /// files there inherit the label, and bind sources marked private (`Z`) or shared (`z`).
     pub(super) fn label_files(&self, record: &ContainerRecord) -> Result<Option<Labels>> {
-        let Some(labels) = self.labels(record)? else { return Ok(None) };
+        let Some(labels) = self.selinux_labels(record)? else { return Ok(None) };
         let directory = self.paths(&record.id).directory;
         selinux::set(&directory, &labels.shared).map_err(Error::file("label", &directory))?;
         // The kernel asks for the label of the file itself, too, where a program is mapped into memory.
         let layers = self.rootfs(record)?;
         for layer in layers.lower.iter().map(|name| layers.lower_base.join(name)) {
-            selinux::label_for_good(&layer, &labels.read_only).map_err(Error::file("label", &layer))?;
+            selinux::relabel_once(&layer, &labels.read_only).map_err(Error::file("label", &layer))?;
         }
         for point in &record.mounts {
             let MountType::Bind { source, relabel, .. } = &point.kind else { continue };

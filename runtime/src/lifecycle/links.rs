@@ -10,14 +10,14 @@ use skep_net::{Endpoint, SandboxId};
 
 use crate::error::{Error, Result};
 use crate::files;
-use crate::lifecycle::network::{Joined, wanted_endpoints};
+use crate::lifecycle::network::{JoinedNetworks, effective_endpoints};
 use crate::lifecycle::{hosts, shared_files};
 use crate::records::config::{ContainerConfig, ContainerRecord, EndpointConfig, Link, NetworkMode};
 use crate::runtime::Runtime;
 
 /// A container that runs, as another one knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Linked {
+pub(crate) struct LinkedContainer {
     pub(crate) address: IpAddr,
     /// Its names in /etc/hosts.
     pub(crate) names: String,
@@ -68,7 +68,7 @@ impl Runtime {
     /// rename.
     pub(crate) fn resolve_links(&self, config: &mut ContainerConfig) -> Result<()> {
         for endpoint in config.endpoints.iter_mut().filter(|endpoint| !endpoint.links.is_empty()) {
-            if self.has_names(endpoint)? {
+            if self.endpoint_has_dns(endpoint)? {
                 continue;
             }
             for link in &mut endpoint.links {
@@ -95,7 +95,7 @@ impl Runtime {
         })
     }
 
-    fn has_names(&self, endpoint: &EndpointConfig) -> Result<bool> {
+    fn endpoint_has_dns(&self, endpoint: &EndpointConfig) -> Result<bool> {
         match self.net().networks().get(&endpoint.network) {
             // It may be created before the container starts.
             Err(skep_net::Error::NetworkNotFound { .. }) => Ok(true),
@@ -104,10 +104,10 @@ impl Runtime {
     }
 
     /// The containers that one is linked to by the default bridge. They have to run.
-    pub(crate) fn linked(&self, record: &ContainerRecord) -> Result<Vec<Linked>> {
+    pub(crate) fn linked_containers(&self, record: &ContainerRecord) -> Result<Vec<LinkedContainer>> {
         let mut linked = Vec::new();
-        for endpoint in wanted_endpoints(&record.config).iter().filter(|endpoint| !endpoint.links.is_empty()) {
-            if self.has_names(endpoint)? {
+        for endpoint in effective_endpoints(&record.config).iter().filter(|endpoint| !endpoint.links.is_empty()) {
+            if self.endpoint_has_dns(endpoint)? {
                 continue;
             }
             let network = self.net().networks().get(&endpoint.network)?.id;
@@ -124,19 +124,19 @@ impl Runtime {
                     let message = format!("container {} not attached to default bridge network", other.id);
                     return Err(Error::InvalidConfig(message));
                 };
-                self.note_link(&other.id, &record.id)?;
+                self.record_reverse_link(&other.id, &record.id)?;
                 let address = leg.address.addr().into();
-                linked.push(Linked {
+                linked.push(LinkedContainer {
                     address,
-                    names: self.names_of(link, &other),
-                    variables: variables(&link.alias, &record.name, address, &other),
+                    names: self.link_host_names(link, &other),
+                    variables: link_env_vars(&link.alias, &record.name, address, &other),
                 });
             }
         }
         Ok(linked)
     }
 
-    fn names_of(&self, link: &Link, other: &ContainerRecord) -> String {
+    fn link_host_names(&self, link: &Link, other: &ContainerRecord) -> String {
         let mut names = format!("{} {}", link.alias, self.hostname(other));
         if link.alias != other.name {
             names = format!("{names} {}", other.name);
@@ -145,7 +145,7 @@ impl Runtime {
     }
 
     /// Records the reverse link, so that a restarted container can find the containers linked to it.
-    fn note_link(&self, id: &str, from: &str) -> Result<()> {
+    fn record_reverse_link(&self, id: &str, from: &str) -> Result<()> {
         let directory = self.paths(id).linked_from();
         files::make_directory(&directory)?;
         let path = directory.join(from);
@@ -154,31 +154,31 @@ impl Runtime {
 
     /// Updates /etc/hosts of the containers linked to this one with its new address. A failure does not prevent the
     /// start.
-    pub(crate) fn renew_links(&self, record: &ContainerRecord, joined: &Joined) {
+    pub(crate) fn update_linking_containers(&self, record: &ContainerRecord, joined: &JoinedNetworks) {
         let Ok(entries) = std::fs::read_dir(self.paths(&record.id).linked_from()) else { return };
         let is_default =
             |leg: &&Endpoint| self.net().networks().get(leg.network.as_str()).is_ok_and(|it| it.is_predefined());
         let mut legs = joined.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints);
         let Some(address) = legs.find(is_default).map(|leg| leg.address.addr().into()) else { return };
         for id in entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()) {
-            if let Err(error) = self.renew_link(&id, record, address) {
+            if let Err(error) = self.update_linking_container(&id, record, address) {
                 tracing::warn!(container.id = %id, %error, "cannot update the address of a linked container in /etc/hosts");
             }
         }
     }
 
-    fn renew_link(&self, id: &str, record: &ContainerRecord, address: IpAddr) -> Result<()> {
+    fn update_linking_container(&self, id: &str, record: &ContainerRecord, address: IpAddr) -> Result<()> {
         let Some((other, _)) = self.load(id)?.filter(|(_, state)| state.status.is_active()) else { return Ok(()) };
         let links = other.config.endpoints.iter().flat_map(|endpoint| &endpoint.links);
-        let names = links.filter(|link| link.container == record.id).map(|link| self.names_of(link, record));
+        let names = links.filter(|link| link.container == record.id).map(|link| self.link_host_names(link, record));
         let renewed =
-            |text: &str| names.fold(text.to_owned(), |text, names| hosts::with_address(&text, &names, address));
+            |text: &str| names.fold(text.to_owned(), |text, names| hosts::replace_link_address(&text, &names, address));
         shared_files::change(&self.paths(id).hosts(), renewed)
     }
 }
 
 /// Docker's environment variables for a linked container: its ports, its name and its own environment.
-fn variables(alias: &str, own_name: &str, address: IpAddr, other: &ContainerRecord) -> Vec<String> {
+fn link_env_vars(alias: &str, own_name: &str, address: IpAddr, other: &ContainerRecord) -> Vec<String> {
     let prefix = alias.to_uppercase().replace('-', "_");
     let exposed = other.resolved.exposed_ports.iter();
     let mut ports: Vec<(u16, &str)> = exposed
@@ -192,7 +192,7 @@ fn variables(alias: &str, own_name: &str, address: IpAddr, other: &ContainerReco
         ports.first().map(|first| format!("{prefix}_PORT={}", url(first))).into_iter().collect();
     let mut left = ports.as_slice();
     while let Some(first) = left.first() {
-        let length = in_a_row(left);
+        let length = consecutive_port_count(left);
         if let (3.., Some(last)) = (length, left.get(length - 1)) {
             let (key, end) = (key(first), format!("{prefix}_PORT_{}_{}", first.0, last.1.to_uppercase()));
             said.extend([
@@ -221,7 +221,7 @@ fn variables(alias: &str, own_name: &str, address: IpAddr, other: &ContainerReco
 }
 
 /// How many of the ports, from the first on, follow each other without a gap.
-fn in_a_row(ports: &[(u16, &str)]) -> usize {
+fn consecutive_port_count(ports: &[(u16, &str)]) -> usize {
     let Some((first, _)) = ports.first() else { return 0 };
     let expected = ports.iter().zip(u32::from(*first)..);
     expected.take_while(|((port, _), expected)| u32::from(*port) <= *expected).count()
@@ -240,7 +240,7 @@ mod tests {
         .unwrap();
         other.resolved.exposed_ports = ports.iter().map(|port| (*port).to_owned()).collect();
         other.resolved.env = vec!["PATH=/bin".to_owned(), "MODE=fast".to_owned()];
-        variables("my-db", "web", IpAddr::from([172, 17, 0, 2]), &other)
+        link_env_vars("my-db", "web", IpAddr::from([172, 17, 0, 2]), &other)
     }
 
     #[test]

@@ -23,7 +23,7 @@ const SHARED_FILES: [&str; 3] = ["/etc/resolv.conf", "/etc/hostname", "/etc/host
 
 /// The network a container got.
 #[derive(Debug)]
-pub(crate) struct Joined {
+pub(crate) struct JoinedNetworks {
     pub(crate) namespace: Namespace,
     pub(crate) sandbox: Option<Sandbox>,
     /// What `host-gateway` means in /etc/hosts.
@@ -33,18 +33,18 @@ pub(crate) struct Joined {
     /// No network has external access: all are internal, or the container has left its last one.
     internal: bool,
     /// What comes along with another container's network.
-    pub(crate) shared: Option<Shared>,
+    pub(crate) shared: Option<SharedNetwork>,
 }
 
 /// What a container has of the one whose network it shares.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct SharedNetwork {
     pub(crate) hostname: Option<String>,
     /// Its names and name servers.
     pub(crate) files: Vec<FileBind>,
 }
 
-impl Joined {
+impl JoinedNetworks {
     pub(crate) fn has_names(&self) -> bool {
         !self.named.is_empty()
     }
@@ -65,7 +65,7 @@ impl Joined {
     pub(crate) fn dns_settings(&self, net: &Net, config: &ContainerConfig) -> DnsSettings {
         let overlays = self.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints).filter(|leg| leg.overlay);
         let here = overlays.map(|leg| net.paths().dns_records_here(&leg.network));
-        let servers = config.dns.iter().filter(|server| !self.internal || self.is_beside(**server));
+        let servers = config.dns.iter().filter(|server| !self.internal || self.is_on_link(**server));
         DnsSettings {
             record_files: self.named.iter().map(|network| net.paths().dns_records(network)).chain(here).collect(),
             servers: servers.map(|address| SocketAddr::new(*address, 53)).collect(),
@@ -80,7 +80,7 @@ impl Joined {
     }
 
     /// Whether an address is the container's own, or on one of its networks.
-    fn is_beside(&self, address: IpAddr) -> bool {
+    fn is_on_link(&self, address: IpAddr) -> bool {
         let mut legs = self.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints);
         address.is_loopback()
             || legs.any(|leg| match address {
@@ -123,13 +123,13 @@ pub(crate) fn normalise(config: &mut ContainerConfig) {
 
 impl Runtime {
     /// Gives the container its network.
-    pub(crate) fn join_networks(&self, record: &ContainerRecord) -> Result<Joined> {
+    pub(crate) fn join_networks(&self, record: &ContainerRecord) -> Result<JoinedNetworks> {
         self.rejoin_networks(record, false)
     }
 
     /// The same for one that runs. If it `has_ports`, they stay its own also where it is on no network any more.
-    pub(crate) fn rejoin_networks(&self, record: &ContainerRecord, has_ports: bool) -> Result<Joined> {
-        let without = |namespace, shared| Joined {
+    pub(crate) fn rejoin_networks(&self, record: &ContainerRecord, has_ports: bool) -> Result<JoinedNetworks> {
+        let without = |namespace, shared| JoinedNetworks {
             namespace,
             sandbox: None,
             host_gateway: None,
@@ -140,7 +140,10 @@ impl Runtime {
         match &record.config.network {
             NetworkMode::Host => {
                 // No bridge need be there.
-                return Ok(Joined { host_gateway: Some(Ipv4Addr::LOCALHOST), ..without(Namespace::Host, None) });
+                return Ok(JoinedNetworks {
+                    host_gateway: Some(Ipv4Addr::LOCALHOST),
+                    ..without(Namespace::Host, None)
+                });
             }
             NetworkMode::Container(other) => {
                 let (namespace, shared) = self.shared_network(other)?;
@@ -153,9 +156,9 @@ impl Runtime {
         intent.sysctls = network_sysctls(&record.config);
         let mut named = Vec::new();
         if record.config.network == NetworkMode::Endpoints {
-            for endpoint in wanted_endpoints(&record.config) {
+            for endpoint in effective_endpoints(&record.config) {
                 let local = if endpoint.overlay { None } else { Some(self.local_network(&endpoint.network)?) };
-                let leg = leg(record, &endpoint, local.as_ref())?;
+                let leg = endpoint_intent(record, &endpoint, local.as_ref())?;
                 if local.as_ref().is_none_or(NetworkDefinition::has_names) {
                     named.push(leg.network.id().clone());
                 }
@@ -179,11 +182,11 @@ impl Runtime {
             }
             other => other?,
         };
-        let internal = !sandbox.endpoints.iter().any(Endpoint::leads_out);
+        let internal = !sandbox.endpoints.iter().any(Endpoint::has_default_route);
         let is_named = record.config.extra_hosts.iter().any(|host| host.ends_with("host-gateway"));
         let bridge = || if is_named { self.net().networks().get("bridge").ok()?.gateway } else { None };
         let gateway = host_gateway(&sandbox).or_else(bridge);
-        Ok(Joined {
+        Ok(JoinedNetworks {
             namespace: Namespace::Path(sandbox.namespace.clone()),
             sandbox: Some(sandbox),
             host_gateway: gateway,
@@ -273,7 +276,7 @@ impl Runtime {
 
     /// Another container's network namespace, by its mounted path: its PID may have been reused by the time the restart
     /// policy starts the next run.
-    fn shared_network(&self, other: &str) -> Result<(Namespace, Shared)> {
+    fn shared_network(&self, other: &str) -> Result<(Namespace, SharedNetwork)> {
         let (record, state) = self.record(other)?;
         let launch = Launch::find(&self.paths(&record.id))?;
         let launch = launch.filter(|_| state.init.is_some()).ok_or_else(|| {
@@ -281,7 +284,7 @@ impl Runtime {
         })?;
         let mut files = launch.container.files;
         files.retain(|file| SHARED_FILES.contains(&file.target.as_str()));
-        Ok((launch.container.namespaces.network, Shared { hostname: launch.container.hostname, files }))
+        Ok((launch.container.namespaces.network, SharedNetwork { hostname: launch.container.hostname, files }))
     }
 }
 
@@ -307,14 +310,14 @@ fn host_gateway(sandbox: &Sandbox) -> Option<Ipv4Addr> {
 }
 
 /// The networks to join: docker's default, where none is named.
-pub(crate) fn wanted_endpoints(config: &ContainerConfig) -> Vec<EndpointConfig> {
+pub(crate) fn effective_endpoints(config: &ContainerConfig) -> Vec<EndpointConfig> {
     match config.endpoints.is_empty() {
         true => vec![EndpointConfig { network: "bridge".to_owned(), ..EndpointConfig::default() }],
         false => config.endpoints.clone(),
     }
 }
 
-fn leg(
+fn endpoint_intent(
     record: &ContainerRecord,
     endpoint: &EndpointConfig,
     local: Option<&NetworkDefinition>,

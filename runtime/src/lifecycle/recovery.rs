@@ -12,7 +12,7 @@
 //! Invariant: a process that repairs a container holds its lock; a container locked by another process is left to that
 //! process.
 
-use crate::records::state::KILLED;
+use crate::records::state::EXIT_CODE_KILLED;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -30,18 +30,18 @@ use crate::launch::Launch;
 use crate::lifecycle::dependencies;
 use crate::lifecycle::start::StartOptions;
 use crate::records::config::{ContainerRecord, RestartPolicy};
-use crate::records::list::{ContainerSummary, Kept, summary};
-use crate::records::restart_policy::wanted as restart_wanted;
+use crate::records::list::{CachedContainer, ContainerSummary, summary};
+use crate::records::restart_policy::should_restart as restart_wanted;
 use crate::records::state::{ContainerState, Status};
 use crate::runtime::Runtime;
 
 /// Exit code of a container that was running when the host went down (as in Docker).
-const LOST: i32 = 255;
+const EXIT_CODE_LOST: i32 = 255;
 /// Minimum age at which a directory without a lock file counts as abandoned.
-const MOMENT: Duration = Duration::from_secs(60);
+const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
 /// The containers of a node as they were found.
-pub(crate) struct Found {
+pub(crate) struct ContainerScan {
     /// Without their networks.
     pub(crate) containers: Vec<ContainerSummary>,
     /// The ids of those that run, and whose shims live.
@@ -54,20 +54,20 @@ impl Runtime {
     /// # Errors
     /// The state cannot be read. What cannot be healed is logged.
     pub fn heal(&self) -> Result<()> {
-        let found = self.look_at_all()?;
-        self.sweep_around(&found)
+        let found = self.scan_containers()?;
+        self.sweep_stale_resources(&found)
     }
 
     /// Every container, after healing those that need it. Of one that is sound, each file is read at most once, and not at all
     /// where another process has done so since it changed.
-    pub(crate) fn look_at_all(&self) -> Result<Found> {
+    pub(crate) fn scan_containers(&self) -> Result<ContainerScan> {
         let (ids, boot) = (self.ids()?, skep_common::procfs::boot_id());
-        let mut found = Found { containers: Vec::with_capacity(ids.len()), minded: BTreeSet::new() };
-        let (known, left) = (&self.known.containers, self.roots().known());
+        let mut found = ContainerScan { containers: Vec::with_capacity(ids.len()), minded: BTreeSet::new() };
+        let (known, left) = (&self.known.containers, self.roots().list_cache_file());
         let is_first = known.take_over(&left);
-        let kept = known.get_each(&self.roots().containers(), &ids, |of| self.read(of));
+        let kept = known.get_each(&self.roots().containers(), &ids, |of| self.read_container_entry(of));
         for (id, kept) in ids.iter().zip(kept) {
-            let Some(kept) = kept.ok().filter(|kept| self.is_sound(id, kept, &boot)) else {
+            let Some(kept) = kept.ok().filter(|kept| self.is_cached_state_valid(id, kept, &boot)) else {
                 found.containers.extend(self.load_healed(id));
                 continue;
             };
@@ -90,9 +90,10 @@ impl Runtime {
     /// As of [`Self::record`].
     pub fn known_record(&self, name_or_id: &str) -> Result<(Arc<ContainerRecord>, ContainerState)> {
         let id = self.resolve(name_or_id)?;
-        let kept = self.known.containers.get_one_of_many(&self.paths(&id).directory, |of| self.read(of));
+        let kept =
+            self.known.containers.get_one_of_many(&self.paths(&id).directory, |of| self.read_container_entry(of));
         let boot = skep_common::procfs::boot_id();
-        let sound = kept.ok().filter(|kept| self.is_sound(&id, kept, &boot));
+        let sound = kept.ok().filter(|kept| self.is_cached_state_valid(&id, kept, &boot));
         match sound.and_then(|kept| Some((kept.record(&self.paths(&id).record())?, kept.summary.state.clone()))) {
             Some((record, state)) => Ok((record, self.with_health(&id, state))),
             None => self.record(&id).map(|(record, state)| (Arc::new(record), state)),
@@ -100,25 +101,25 @@ impl Runtime {
     }
 
     /// Whether a container is as it was read, and needs no healing.
-    fn is_sound(&self, id: &str, kept: &Kept, boot: &str) -> bool {
+    fn is_cached_state_valid(&self, id: &str, kept: &CachedContainer, boot: &str) -> bool {
         let is_alive = |shim| kept.shim.is_alive(shim);
-        !self.is_left(id, &kept.summary.state, boot, is_alive, || kept.auto_remove)
+        !self.is_orphaned(id, &kept.summary.state, boot, is_alive, || kept.auto_remove)
     }
 
     /// What is in a container's directory, unless it is half made.
-    fn read(&self, directory: &Path) -> Result<Kept> {
+    fn read_container_entry(&self, directory: &Path) -> Result<CachedContainer> {
         let id = directory.file_name().unwrap_or_default().to_string_lossy();
         let paths = self.paths(&id);
         match (files::load(&paths.record())?, files::load(&paths.state())?) {
-            (Some(record), Some(state)) => Ok(Kept::new(record, state)),
+            (Some(record), Some(state)) => Ok(CachedContainer::new(record, state)),
             _ => Err(Error::NoSuchContainer(id.into_owned())),
         }
     }
 
     /// Takes away what is left of containers that are gone, or do not run.
-    pub(crate) fn sweep_around(&self, found: &Found) -> Result<()> {
-        self.sweep_run_root_but(&found.minded)?;
-        self.sweep_networks_but(&found.minded)
+    pub(crate) fn sweep_stale_resources(&self, found: &ContainerScan) -> Result<()> {
+        self.sweep_run_root_except(&found.minded)?;
+        self.sweep_networks_except(&found.minded)
     }
 
     /// A container that needs it, healed as far as can be; `None` when it is gone, half made, or damaged.
@@ -135,7 +136,7 @@ impl Runtime {
             }
         };
         let state = match self.state(id) {
-            Ok(state) if healed.is_err() => self.unhealed(id, state?),
+            Ok(state) if healed.is_err() => self.unrepaired_state(id, state?),
             Ok(state) => state?,
             Err(error) => {
                 tracing::warn!(container.id = %id, error = %DisplayChain(&error), "cannot read the container's state");
@@ -167,8 +168,8 @@ impl Runtime {
         records.sort_by_key(|record| {
             !record.config.endpoints.iter().any(|it| !it.overlay && (it.address.is_some() || it.ipv6_address.is_some()))
         });
-        for record in dependencies::in_order(records) {
-            if let Err(error) = self.revive(&record, &boot, &wanted, &mut waiting) {
+        for record in dependencies::sort_by_dependencies(records) {
+            if let Err(error) = self.restart_after_reboot(&record, &boot, &wanted, &mut waiting) {
                 failed.push((record, error));
             }
         }
@@ -176,7 +177,7 @@ impl Runtime {
         let again = |record: &ContainerRecord| self.launch(&record.id, None, true, StartOptions::default());
         failed.retain(|(record, _)| !wanted.contains(&record.id) || again(record).is_err());
         if !waiting.is_empty() {
-            files::store(&self.roots().waiting(), &waiting)?;
+            files::store(&self.roots().pending_recovery_file(), &waiting)?;
         }
         files::replace(&marker, boot.as_bytes(), 0o600)?;
         files::remove_replaced(&self.roots().recovery_plan())?;
@@ -184,7 +185,13 @@ impl Runtime {
     }
 
     /// Starts one container after a reboot, if it is `wanted`. It is among the `waiting` while its network is not here.
-    fn revive(&self, record: &ContainerRecord, boot: &str, wanted: &[String], waiting: &mut Vec<String>) -> Result<()> {
+    fn restart_after_reboot(
+        &self,
+        record: &ContainerRecord,
+        boot: &str,
+        wanted: &[String],
+        waiting: &mut Vec<String>,
+    ) -> Result<()> {
         let id = &record.id;
         self.heal_one(id)?;
         let state = self.state(id)?;
@@ -199,7 +206,7 @@ impl Runtime {
         match state {
             // One that was started, and perhaps stopped, since the boot is not to be started again.
             Some(state) if state.boot_id == boot || !wanted.contains(id) => Ok(()),
-            Some(_) if self.has_to_wait(record, waiting) => {
+            Some(_) if self.is_waiting_for_overlay(record, waiting) => {
                 waiting.push(id.clone());
                 Ok(())
             }
@@ -214,14 +221,14 @@ impl Runtime {
     /// # Errors
     /// The state cannot be read or written. What cannot be started is logged.
     pub fn recover_waiting(&self) -> Result<usize> {
-        let path = self.roots().waiting();
+        let path = self.roots().pending_recovery_file();
         let Some(ids) = files::load::<Vec<String>>(&path)? else { return Ok(0) };
         let (boot, mut left) = (skep_common::procfs::boot_id(), Vec::new());
         for id in &ids {
             // Removed or started meanwhile.
             let Some(state) = self.state(id)?.filter(|state| state.boot_id != boot) else { continue };
             let Ok((record, _)) = self.record(id) else { continue };
-            if self.has_to_wait(&record, &left) {
+            if self.is_waiting_for_overlay(&record, &left) {
                 left.push(id.clone());
             } else if !state.status.is_active()
                 && let Err(error) = self.launch(id, None, true, StartOptions::default())
@@ -238,11 +245,11 @@ impl Runtime {
     }
 
     /// Whether it is on a network of the swarm that this machine does not carry yet, or needs one of those that are `waiting`.
-    fn has_to_wait(&self, record: &ContainerRecord, waiting: &[String]) -> bool {
+    fn is_waiting_for_overlay(&self, record: &ContainerRecord, waiting: &[String]) -> bool {
         let waits = |other: &str| self.resolve(other).is_ok_and(|id| waiting.contains(&id));
         let mut overlays = record.config.endpoints.iter().filter(|endpoint| endpoint.overlay);
         overlays.any(|endpoint| self.net().inspect_network(&endpoint.network).is_err())
-            || dependencies::needs(record).into_iter().any(waits)
+            || dependencies::dependencies_of(record).into_iter().any(waits)
     }
 
     /// The containers to start. The list is stored before the first is repaired: after a kill, the next process could
@@ -319,10 +326,10 @@ impl Runtime {
         let paths = self.paths(id);
         let modified = fs::metadata(&paths.directory).and_then(|status| status.modified());
         let age = modified.ok().and_then(|modified| modified.elapsed().ok());
-        !paths.record().exists() && age.is_some_and(|age| age > MOMENT)
+        !paths.record().exists() && age.is_some_and(|age| age > ABANDONED_AFTER)
     }
 
-    fn is_transient(&self, id: &str) -> bool {
+    fn has_auto_remove(&self, id: &str) -> bool {
         let record = files::load::<ContainerRecord>(&self.paths(id).record());
         record.ok().flatten().is_some_and(|record| record.config.auto_remove)
     }
@@ -334,15 +341,15 @@ impl Runtime {
         }
         let state = match self.state(id) {
             // The shim, if there is one, is going to replace it.
-            Err(Error::Damaged { .. }) => return Ok(self.connect(id).is_err()),
+            Err(Error::Damaged { .. }) => return Ok(self.connect_to_shim(id).is_err()),
             state => state?.unwrap_or_default(),
         };
         let boot = skep_common::procfs::boot_id();
-        Ok(self.is_left(id, &state, &boot, ProcessId::is_alive, || self.is_transient(id)))
+        Ok(self.is_orphaned(id, &state, &boot, ProcessId::is_alive, || self.has_auto_remove(id)))
     }
 
     /// Whether the process responsible for a container in this state was killed.
-    fn is_left(
+    fn is_orphaned(
         &self,
         id: &str,
         state: &ContainerState,
@@ -377,11 +384,11 @@ impl Runtime {
         let rebooted = !state.boot_id.is_empty() && state.boot_id != skep_common::procfs::boot_id();
         let was_active = state.status.is_active();
         tracing::warn!(container.id = %id, rebooted, "healing");
-        if let Some(ended) = self.last_word(id, &state) {
+        if let Some(ended) = self.load_fallback_exit_state(id, &state) {
             state = ended;
         }
         let is_cut_short = state.status.is_active();
-        let exit_code = if is_cut_short { KILLED } else { state.exit_code };
+        let exit_code = if is_cut_short { EXIT_CODE_KILLED } else { state.exit_code };
         // What ended with the machine did not end now.
         let died = is_cut_short && !rebooted;
         let remove = record.config.auto_remove && state.started_at.is_some() && !self.paths(id).is_being_restarted();
@@ -394,7 +401,7 @@ impl Runtime {
         self.tear_down(id, remove)?;
         if remove {
             if died {
-                self.tell_end(&record, &state, KILLED);
+                self.emit_die_event(&record, &state, EXIT_CODE_KILLED);
             }
             return Ok(false);
         }
@@ -406,7 +413,7 @@ impl Runtime {
         if is_cut_short {
             state = ContainerState {
                 status: Status::Exited,
-                exit_code: if rebooted || damaged { LOST } else { KILLED },
+                exit_code: if rebooted || damaged { EXIT_CODE_LOST } else { EXIT_CODE_KILLED },
                 finished_at: Some(process::now()),
                 error: match (damaged, rebooted) {
                     (true, _) => "the container's state.json was damaged".to_owned(),
@@ -421,31 +428,31 @@ impl Runtime {
         state.shim = None;
         state.restart_count += u32::from(resumes);
         state.store(&self.paths(id), Durability::Durable)?;
-        self.forget_last_word(id);
+        self.remove_fallback_exit_state(id);
         if died {
-            self.tell_end(&record, &state, state.exit_code);
+            self.emit_die_event(&record, &state, state.exit_code);
         }
         Ok(resumes)
     }
 
     /// The container's exit state from the fallback file, if the shim that `state` names could not write state.json.
-    fn last_word(&self, id: &str, state: &ContainerState) -> Option<ContainerState> {
-        let ended = files::load::<ContainerState>(&self.roots().ended().join(id)).ok()??;
+    fn load_fallback_exit_state(&self, id: &str, state: &ContainerState) -> Option<ContainerState> {
+        let ended = files::load::<ContainerState>(&self.roots().fallback_exit_dir().join(id)).ok()??;
         (ended.shim == state.shim && ended.boot_id == state.boot_id).then_some(ContainerState { shim: None, ..ended })
     }
 
     /// A leftover file is harmless: it matches no other shim.
-    pub(crate) fn forget_last_word(&self, id: &str) {
-        files::remove_file(&self.roots().ended().join(id)).ok();
+    pub(crate) fn remove_fallback_exit_state(&self, id: &str) {
+        files::remove_file(&self.roots().fallback_exit_dir().join(id)).ok();
     }
 
     /// The state to report for a container that cannot be repaired.
-    pub(crate) fn unhealed(&self, id: &str, state: ContainerState) -> ContainerState {
-        self.last_word(id, &state).unwrap_or_else(|| presumed(state))
+    pub(crate) fn unrepaired_state(&self, id: &str, state: ContainerState) -> ContainerState {
+        self.load_fallback_exit_state(id, &state).unwrap_or_else(|| presumed_state(state))
     }
 
     /// Writes the `die` event that the shim could not.
-    fn tell_end(&self, record: &ContainerRecord, state: &ContainerState, exit_code: i32) {
+    fn emit_die_event(&self, record: &ContainerRecord, state: &ContainerState, exit_code: i32) {
         let seconds = state.started_at.map_or(0, |started| process::now().duration_since(started).as_secs());
         let said = [("exitCode", &*exit_code.to_string()), ("execDuration", &*seconds.to_string())];
         self.journal().container(record, "die", &said);
@@ -483,7 +490,7 @@ impl Runtime {
             Err(error) => return Err(error.into()),
         }
         if let Some(sandbox) = left {
-            self.journal().legs("disconnect", &sandbox);
+            self.journal().record_endpoint_events("disconnect", &sandbox);
         }
         Ok(())
     }
@@ -496,10 +503,10 @@ impl Runtime {
 
     /// Takes away the networks of containers that neither run nor are being started.
     pub(crate) fn sweep_networks(&self) -> Result<()> {
-        self.sweep_networks_but(&BTreeSet::new())
+        self.sweep_networks_except(&BTreeSet::new())
     }
 
-    fn sweep_networks_but(&self, minded: &BTreeSet<String>) -> Result<()> {
+    fn sweep_networks_except(&self, minded: &BTreeSet<String>) -> Result<()> {
         let live = |id: &skep_net::SandboxId| {
             let id = id.as_str();
             if minded.contains(id) || !skep_common::names::is_id(id) || self.is_active(id) {
@@ -525,7 +532,7 @@ impl Runtime {
     }
 
     /// Directories below the run root whose container is gone.
-    fn sweep_run_root_but(&self, minded: &BTreeSet<String>) -> Result<()> {
+    fn sweep_run_root_except(&self, minded: &BTreeSet<String>) -> Result<()> {
         for id in self.run_ids()?.iter() {
             if !minded.contains(id) && !self.paths(id).directory.exists() {
                 self.tear_down(id, false)?;
@@ -537,7 +544,7 @@ impl Runtime {
 
 /// The state to assume if the shim left no exit record: a container without processes has exited, with the code that
 /// recovery will give it.
-fn presumed(state: ContainerState) -> ContainerState {
+fn presumed_state(state: ContainerState) -> ContainerState {
     let rebooted = state.boot_id != skep_common::procfs::boot_id();
     let lives = !rebooted && [state.shim, state.init].into_iter().flatten().any(ProcessId::is_alive);
     if lives || !state.status.is_active() {
@@ -547,7 +554,7 @@ fn presumed(state: ContainerState) -> ContainerState {
         status: Status::Exited,
         init: None,
         shim: None,
-        exit_code: if rebooted { LOST } else { KILLED },
+        exit_code: if rebooted { EXIT_CODE_LOST } else { EXIT_CODE_KILLED },
         finished_at: Some(process::now()),
         error: "the container's exit status could not be recorded".to_owned(),
         ..state

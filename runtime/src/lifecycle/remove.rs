@@ -9,9 +9,9 @@ use std::fs;
 use crate::error::{Error, Result};
 use crate::files;
 use crate::kernel::quota;
-use crate::lifecycle::stop::KILL_PATIENCE;
+use crate::lifecycle::stop::KILL_TIMEOUT;
 use crate::records::config::{ContainerRecord, MountType, NetworkMode};
-use crate::records::transitions::Verb;
+use crate::records::transitions::Operation;
 use crate::runtime::Runtime;
 use crate::streams::control::Request;
 use crate::streams::early_attach;
@@ -40,9 +40,9 @@ impl Runtime {
         };
         let id = record.id;
         if !options.force {
-            Verb::Remove.require(state.status, &record.name)?;
+            Operation::Remove.require(state.status, &record.name)?;
         } else if state.status.can_stop() {
-            match self.end_for_removal(&id) {
+            match self.kill_for_removal(&id) {
                 Err(error @ Error::WillNotDie(_)) => return Err(error),
                 // It may have ended, and only that could not be put on record.
                 Err(_) => return self.remove_damaged(&id, options),
@@ -55,13 +55,13 @@ impl Runtime {
             Err(Error::NoSuchContainer(_)) if options.force => return Ok(()),
             Err(error) => return Err(error),
         };
-        match self.settle(&id)? {
+        match self.wait_for_stable_state(&id)? {
             Some(state) if options.force && !state.status.can_remove() => {
                 // A shim whose starter was killed has only now started it.
                 drop(lock);
                 return self.remove(&id, options);
             }
-            Some(state) => Verb::Remove.require(state.status, &record.name)?,
+            Some(state) => Operation::Remove.require(state.status, &record.name)?,
             None => return Ok(()),
         }
         self.tear_down(&id, false)?;
@@ -74,9 +74,9 @@ impl Runtime {
     /// Removes a container that cannot be repaired: its record cannot be read, or its state cannot be written.
     fn remove_damaged(&self, id: &str, options: &RemoveOptions) -> Result<()> {
         let stop = Request::Stop { signal: Some(libc::SIGKILL), timeout: Some(0), for_removal: true };
-        if let Ok(stream) = self.request(id, &stop) {
+        if let Ok(stream) = self.send_shim_request(id, &stop) {
             // Should its shim be of no help: tearing down ends what is left.
-            stream.set_read_timeout(Some(KILL_PATIENCE)).ok();
+            stream.set_read_timeout(Some(KILL_TIMEOUT)).ok();
             self.await_end(id, None, &stream).ok();
         }
         let lock = match self.lock(id) {
@@ -102,7 +102,7 @@ impl Runtime {
 
     fn rename_locked(&self, id: &str, new: &str) -> Result<()> {
         let (mut record, state) = self.load(id)?.ok_or_else(|| Error::NoSuchContainer(id.to_owned()))?;
-        Verb::Rename.require(state.status, id)?;
+        Operation::Rename.require(state.status, id)?;
         if record.name == new {
             return Err(Error::InvalidConfig("Renaming a container with the same name as its current name".to_owned()));
         }
@@ -128,8 +128,8 @@ impl Runtime {
         } else if let Ok(Some(names)) = files::load::<Vec<String>>(&paths.new_volumes()) {
             names.iter().for_each(|name| self.volumes().discard(name));
         }
-        let volumes = volumes && paths.record().exists() || paths.removing(true).exists();
-        let removing = paths.removing(volumes);
+        let volumes = volumes && paths.record().exists() || paths.removal_record(true).exists();
+        let removing = paths.removal_record(volumes);
         match fs::rename(paths.record(), &removing) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(Error::file("rename", paths.record())(error));
@@ -150,8 +150,8 @@ impl Runtime {
                 }
             }
         }
-        early_attach::turn_away(self.roots(), id);
-        self.forget_last_word(id);
+        early_attach::reject_waiting_clients(self.roots(), id);
+        self.remove_fallback_exit_state(id);
         quota::release(&paths.directory, &paths.upper());
         files::remove_tree(&paths.directory)?;
         if let Some(record) = &record {

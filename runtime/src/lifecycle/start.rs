@@ -4,7 +4,7 @@
 //! until the shim has recorded itself in state.json. The lock's descriptor is passed to the shim, so that a kill never
 //! leaves the container both unlocked and without a recorded shim.
 
-use crate::records::state::SETTLE_PATIENCE;
+use crate::records::state::SHIM_TRANSITION_TIMEOUT;
 use std::io::{self, BufRead, BufReader, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -24,32 +24,32 @@ use crate::error_chain::DisplayChain;
 use crate::files::{self, Durability, FileLock};
 use crate::kernel::helper::Helper;
 use crate::kernel::process::ProcessId;
-use crate::kernel::secret_files::Handed;
+use crate::kernel::secret_files::ContentsMemfd;
 use crate::kernel::{
     self, AppArmor, CgroupPath, Contents, FileBind, KernelConfig, Layers, Mount, Namespace, Namespaces, Rootfs,
     Seccomp, descriptors, process,
 };
 use crate::launch::Launch;
-use crate::lifecycle::create::provide_sources;
+use crate::lifecycle::create::ensure_bind_sources;
 use crate::lifecycle::hosts::{self, Dns, Hosts, Resolver};
-use crate::lifecycle::links::Linked;
-use crate::lifecycle::network::Joined;
-use crate::logs::attributes::Subject;
+use crate::lifecycle::links::LinkedContainer;
+use crate::lifecycle::network::JoinedNetworks;
+use crate::logs::attributes::ContainerInfo;
 use crate::logs::settings::{self, LogSettings};
 use crate::records::config::MountType;
 use crate::records::config::{self, ContainerRecord, NetworkMode};
 use crate::records::resolve;
 use crate::records::roots::ContainerPaths;
 use crate::records::state::ContainerState;
-use crate::records::transitions::Verb;
+use crate::records::transitions::Operation;
 use crate::runtime::Runtime;
 use crate::streams::attach::Attach;
-use crate::streams::control::{self, Order, StartReport};
+use crate::streams::control::{self, StartReport, StartRequest};
 use crate::streams::early_attach;
 use crate::streams::session::Session;
 
 /// How often to check that a shim that has not reported yet is still alive.
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const SHIM_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Start parameters that are never written to disk.
 #[derive(Debug, Clone, Copy, Default)]
@@ -98,16 +98,17 @@ impl Runtime {
         restarted: bool,
         StartOptions { contents, lease }: StartOptions<'_>,
     ) -> Result<Launched> {
-        let order = Order { restarted, lease_until_ms: lease.map(process::until_ms), ..Order::default() };
+        let order =
+            StartRequest { restarted, lease_until_ms: lease.map(process::boot_deadline_ms), ..StartRequest::default() };
         let id = self.resolve(name_or_id)?;
         let lock = self.lock(&id)?;
         self.heal_locked(&id)?;
         let missing = || Error::NoSuchContainer(name_or_id.to_owned());
-        let status = self.settle(&id)?.ok_or_else(missing)?.status;
+        let status = self.wait_for_stable_state(&id)?.ok_or_else(missing)?.status;
         if status.is_started() {
             return Ok(Launched::default());
         }
-        Verb::Start.require(status, name_or_id)?;
+        Operation::Start.require(status, name_or_id)?;
         let (record, state) = self.load(&id)?.ok_or_else(missing)?;
         if record.config.memory_files.len() != contents.len() {
             return Err(Error::FilesMissing(name_or_id.to_owned()));
@@ -117,8 +118,8 @@ impl Runtime {
         }
         let attach = attach.map(|attach| Attach { stdin: attach.stdin && record.config.stdin_open, ..attach });
         tracing::info!(container.id = %id, "starting");
-        let started = self.set_up(&record).and_then(|dns| {
-            let files = Handed::new(contents).map_err(Error::system("memfd_create"))?;
+        let started = self.prepare_start(&record).and_then(|dns| {
+            let files = ContentsMemfd::new(contents).map_err(Error::system("memfd_create"))?;
             self.spawn_shim(&record, &lock, attach, dns, files, order)
         });
         match started {
@@ -130,16 +131,16 @@ impl Runtime {
                     return Ok(Launched { session: None, warnings });
                 };
                 let shim = self.shim_of(&id);
-                let session = Session::of_container(self.clone(), id, shim, socket)?;
-                let session = session.with(record.config.tty, attach.stdin, warnings.clone());
+                let session = Session::for_container(self.clone(), id, shim, socket)?;
+                let session = session.with_settings(record.config.tty, attach.stdin, warnings.clone());
                 Ok(Launched { session: Some(session), warnings })
             }
-            Err(error) => Err(self.start_failed(&record, error)),
+            Err(error) => Err(self.clean_up_failed_start(&record, error)),
         }
     }
 
     /// Undoes what is left, and says so in state.json. The lock is held.
-    fn start_failed(&self, record: &ContainerRecord, error: Error) -> Error {
+    fn clean_up_failed_start(&self, record: &ContainerRecord, error: Error) -> Error {
         let error = match error {
             Error::Start { .. } => error,
             // The overlay network will appear or come back: the task's starter retries.
@@ -174,37 +175,37 @@ impl Runtime {
             state.init = None;
             state.store(&self.paths(&record.id), Durability::Durable).ok();
         }
-        early_attach::turn_away(self.roots(), &record.id);
+        early_attach::reject_waiting_clients(self.roots(), &record.id);
         error
     }
 
     /// Everything that is there before the shim: network, files, launch.json.
-    fn set_up(&self, record: &ContainerRecord) -> Result<Option<DnsSockets>> {
+    fn prepare_start(&self, record: &ContainerRecord) -> Result<Option<DnsSockets>> {
         let cgroup = self.cgroup(record);
         kernel::check_host(&cgroup)?;
         let paths = self.paths(&record.id);
         for directory in [&paths.bundle(), &paths.kernel_state(), &self.roots().filters()] {
             files::make_directory(directory)?;
         }
-        provide_sources(self.roots(), &record.mounts)?;
+        ensure_bind_sources(self.roots(), &record.mounts)?;
         self.provide_api_socket(record)?;
         self.mount_volumes(record)?;
-        let linked = self.linked(record)?;
+        let linked = self.linked_containers(record)?;
         self.check_shared_ids(record)?;
         let joined = self.join_networks(record)?;
-        joined.sandbox.iter().for_each(|sandbox| self.journal().legs("connect", sandbox));
+        joined.sandbox.iter().for_each(|sandbox| self.journal().record_endpoint_events("connect", sandbox));
         let shared = joined.shared.as_ref().and_then(|shared| shared.hostname.clone());
         let hostname = shared.unwrap_or_else(|| self.hostname(record));
         let labels = self.label_files(record)?;
         self.write_files(record, &joined, &linked, &hostname)?;
-        let mut launch = self.launch_of(record, &joined, cgroup, &hostname)?;
+        let mut launch = self.build_launch(record, &joined, cgroup, &hostname)?;
         if let Some(labels) = labels {
             (launch.container.label, launch.container.rootfs.label) = (labels.process, labels.files);
         }
         let variables: Vec<String> = linked.into_iter().flat_map(|linked| linked.variables).collect();
         let process = &mut launch.container.process;
         process.env = resolve::merge_variables(&process.env, &variables);
-        self.renew_links(record, &joined);
+        self.update_linking_containers(record, &joined);
         let sockets = match (&launch.dns, &joined.sandbox) {
             (Some(_), Some(sandbox)) => Some(self.dns_sockets(&record.id, &sandbox.namespace)?),
             _ => None,
@@ -240,9 +241,15 @@ impl Runtime {
         }
     }
 
-    fn write_files(&self, record: &ContainerRecord, joined: &Joined, linked: &[Linked], hostname: &str) -> Result<()> {
+    fn write_files(
+        &self,
+        record: &ContainerRecord,
+        joined: &JoinedNetworks,
+        linked: &[LinkedContainer],
+        hostname: &str,
+    ) -> Result<()> {
         let (paths, config) = (self.paths(&record.id), &record.config);
-        let write = |path: PathBuf, text: &str| files::replace_for_now(&path, text.as_bytes(), 0o644);
+        let write = |path: PathBuf, text: &str| files::replace_volatile(&path, text.as_bytes(), 0o644);
         write(paths.hostname(), &format!("{hostname}\n"))?;
         let host_network = config.network == NetworkMode::Host;
         let base = host_network.then(|| std::fs::read_to_string("/etc/hosts").unwrap_or_default());
@@ -274,10 +281,10 @@ impl Runtime {
         hosts::resolv_conf(&host, &dns, resolver)
     }
 
-    fn launch_of(
+    fn build_launch(
         &self,
         record: &ContainerRecord,
-        joined: &Joined,
+        joined: &JoinedNetworks,
         cgroup: CgroupPath,
         hostname: &str,
     ) -> Result<Launch> {
@@ -316,7 +323,7 @@ impl Runtime {
                 false => AppArmor::Default,
             }),
             label: String::new(),
-            devices: kernel::single_devices(&config.devices)?,
+            devices: kernel::expand_devices(&config.devices)?,
             device_nodes: Vec::new(),
             hooks: Vec::new(),
             privileged: config.privileged,
@@ -329,7 +336,7 @@ impl Runtime {
             cgroup,
             sysctls: joined.other_sysctls(config),
         };
-        self.keep_hosts_owners(record, &mut container.mounts)?;
+        self.disable_idmap_for_host_volumes(record, &mut container.mounts)?;
         if !config.device_requests.is_empty() {
             cdi::inject(&mut container, &config.device_requests, &self.devices())?;
         }
@@ -351,14 +358,14 @@ impl Runtime {
             dns: joined.has_names().then(|| joined.dns_settings(self.net(), config)),
             resolv_conf: (!joined.has_names()).then(|| self.resolv_conf(record, false)),
             ports: joined.host_ports(|_| true),
-            ipv4_ports: joined.host_ports(|port| port.is_for_ipv4_alone(&resolved.ports)),
+            ipv4_ports: joined.host_ports(|port| port.is_ipv4_only(&resolved.ports)),
         })
     }
 
     fn log_settings(&self, record: &ContainerRecord) -> Result<LogSettings> {
         let (config, resolved) = (&record.config, &record.resolved);
         let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
-        let subject = Subject {
+        let subject = ContainerInfo {
             id: &record.id,
             name: &record.name,
             image: &config.image,
@@ -370,14 +377,14 @@ impl Runtime {
             labels: &resolved.labels,
             host: &host,
         };
-        settings::settings(&config.log, settings::kept_at(&config.log, &self.paths(&record.id)), subject)
+        settings::settings(&config.log, settings::readable_log_path(&config.log, &self.paths(&record.id)), subject)
     }
 
     pub(crate) fn rootfs(&self, record: &ContainerRecord) -> Result<Rootfs> {
         let paths = self.paths(&record.id);
         let Layers { base: lower_base, names: mut lower } = self.layers_of(&record.image_id)?;
         // Below the image: what that has of its own counts, and nothing here is a change of the container's.
-        lower.push(self.scaffold(&paths)?.display().to_string());
+        lower.push(self.ensure_init_layer(&paths)?.display().to_string());
         Ok(Rootfs {
             lower_base,
             lower,
@@ -392,8 +399,8 @@ impl Runtime {
 
     /// The base layer that Docker gives every container: `/.dockerenv`, `/etc/mtab` and the mount points. It is created
     /// atomically, because nothing may change below an overlay.
-    fn scaffold(&self, paths: &ContainerPaths) -> Result<PathBuf> {
-        let directory = self.roots().scaffold();
+    fn ensure_init_layer(&self, paths: &ContainerPaths) -> Result<PathBuf> {
+        let directory = self.roots().init_layer_dir();
         if !directory.exists() {
             let new = paths.directory.join("scaffold");
             files::remove_tree(&new)?;
@@ -401,9 +408,9 @@ impl Runtime {
                 files::make_directory_for_all(&new.join(name))?;
             }
             for name in ["etc/hostname", "etc/hosts", "etc/resolv.conf"] {
-                files::replace_for_now(&new.join(name), b"", 0o644)?;
+                files::replace_volatile(&new.join(name), b"", 0o644)?;
             }
-            files::replace_for_now(&new.join(".dockerenv"), b"", 0o755)?;
+            files::replace_volatile(&new.join(".dockerenv"), b"", 0o755)?;
             symlink("/proc/mounts", new.join("etc/mtab")).map_err(Error::file("write to", &new))?;
             match std::fs::rename(&new, &directory) {
                 // Another process created it first.
@@ -452,7 +459,7 @@ impl Runtime {
     }
 
     /// What is put over the image's files. A mount of the user's at the same place wins.
-    fn file_binds(&self, record: &ContainerRecord, joined: &Joined) -> Vec<FileBind> {
+    fn file_binds(&self, record: &ContainerRecord, joined: &JoinedNetworks) -> Vec<FileBind> {
         let paths = self.paths(&record.id);
         let own = [
             (paths.resolv_conf(), "/etc/resolv.conf"),
@@ -468,7 +475,7 @@ impl Runtime {
     }
 
     /// The namespaces, and the processes whose namespaces are among them.
-    fn namespaces(&self, record: &ContainerRecord, joined: &Joined) -> Result<(Namespaces, Vec<ProcessId>)> {
+    fn namespaces(&self, record: &ContainerRecord, joined: &JoinedNetworks) -> Result<(Namespaces, Vec<ProcessId>)> {
         let config = &record.config;
         let mut processes = Vec::new();
         let mut of_mode = |mode: &str, kind: &str| -> Result<Namespace> {
@@ -504,8 +511,8 @@ impl Runtime {
         lock: &FileLock,
         attach: Option<Attach>,
         dns: Option<DnsSockets>,
-        files: Handed,
-        order: Order,
+        files: ContentsMemfd,
+        order: StartRequest,
     ) -> Result<(Option<UnixStream>, Vec<String>)> {
         let failed = |source| Error::SpawnShim { path: "/proc/self/exe".into(), source };
         let before = self.shim_of(&record.id);
@@ -525,12 +532,12 @@ impl Runtime {
         fds.extend(dns.iter().flat_map(|sockets| [sockets.udp.as_fd(), sockets.tcp.as_fd()]));
         fds.push(files.as_fd());
         let files_sizes = files.sizes().to_vec();
-        let order = Order { attach: client.is_some(), dns: dns.is_some(), files: files_sizes, ..order };
+        let order = StartRequest { attach: client.is_some(), dns: dns.is_some(), files: files_sizes, ..order };
         let order = serde_json::to_vec(&order).unwrap_or_default();
         descriptors::send(&ours, &order, &fds).map_err(failed)?;
         drop(fds);
         drop(dns);
-        let shim = Helper::sealed("skep-shim")?.args(["__shim"]).args(self.roots().arguments(&record.id));
+        let shim = Helper::sealed("skep-shim")?.args(["__shim"]).args(self.roots().helper_arguments(&record.id));
         shim.start(Some(theirs.as_fd()), None).map_err(failed)?;
         drop(theirs);
         let is_lost = || self.shim_of(&record.id).is_some_and(|shim| Some(shim) != before && !shim.is_alive());
@@ -550,8 +557,8 @@ impl Runtime {
 
     /// Waits while a container has a shim but is not running: the shim is about to exit or, if the starter was killed,
     /// about to start it. The lock is held.
-    pub(crate) fn settle(&self, id: &str) -> Result<Option<ContainerState>> {
-        let deadline = Instant::now() + SETTLE_PATIENCE;
+    pub(crate) fn wait_for_stable_state(&self, id: &str) -> Result<Option<ContainerState>> {
+        let deadline = Instant::now() + SHIM_TRANSITION_TIMEOUT;
         let mut pause = Duration::from_millis(1);
         loop {
             let Some(state) = self.state(id)? else { return Ok(None) };
@@ -571,7 +578,7 @@ impl Runtime {
 /// Reads a shim's report; a shim that is `lost` sends none. EOF cannot be relied on: the container's first process
 /// holds a copy of the socket until it execs, and may wait for the shim forever.
 fn read_report(socket: &UnixStream, is_lost: impl Fn() -> bool) -> io::Result<Vec<u8>> {
-    socket.set_read_timeout(Some(LOOK_INTERVAL))?;
+    socket.set_read_timeout(Some(SHIM_POLL_INTERVAL))?;
     let (mut reader, mut line) = (BufReader::new(socket), Vec::new());
     loop {
         // Checked before reading: a shim writes its report before it exits.

@@ -15,20 +15,20 @@ use crate::files::{self, Durability, FileLock};
 use crate::kernel::BlockLimitKind;
 use crate::kernel::cgroup::Paths as Cgroup;
 use crate::kernel::process::ProcessId;
-use crate::kernel::secret_files::Handed;
+use crate::kernel::secret_files::ContentsMemfd;
 use crate::kernel::{process, sys};
 use crate::launch::Launch;
 use crate::records::config::{ContainerRecord, Limits, RestartPolicy};
 use crate::records::resolve;
 use crate::records::state::ContainerState;
-use crate::records::transitions::Verb;
+use crate::records::transitions::Operation;
 use crate::runtime::Runtime;
 use crate::streams::control::{self, Ended, Request, kind};
 
 /// How long a container may take to end after SIGKILL, as docker has it.
-pub(super) const KILL_PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a shim's response. Shorter than the timeout for the container's lock, which the caller may hold.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
+const SHIM_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How to stop.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl Runtime {
     /// # Errors
     /// [`Error::InvalidSignal`], [`Error::NoSuchContainer`], [`Error::Shim`], [`Error::WillNotDie`].
     pub fn stop(&self, name_or_id: &str, options: &StopOptions) -> Result<()> {
-        if let Some(record) = self.end(name_or_id, options)? {
+        if let Some(record) = self.stop_without_event(name_or_id, options)? {
             self.journal().container(&record, "stop", &[]);
         }
         Ok(())
@@ -69,7 +69,7 @@ impl Runtime {
     /// # Errors
     /// The containers cannot be listed.
     pub fn halt(&self) -> Result<()> {
-        self.net().pass_over_own_tasks();
+        self.net().drain_local_tasks();
         let (ids, boot) = (self.ids()?, skep_common::procfs::boot_id());
         let states = ids.iter().filter_map(|id| self.state(id).ok().flatten());
         let mut shims: Vec<_> = states.filter(|state| state.boot_id == boot).filter_map(|state| state.shim).collect();
@@ -79,12 +79,16 @@ impl Runtime {
     }
 
     /// As [`Runtime::stop`], as a part of something else. Returns what was stopped; `None` where it did not run.
-    pub(crate) fn end(&self, name_or_id: &str, options: &StopOptions) -> Result<Option<ContainerRecord>> {
+    pub(crate) fn stop_without_event(
+        &self,
+        name_or_id: &str,
+        options: &StopOptions,
+    ) -> Result<Option<ContainerRecord>> {
         let signal = options.signal.as_deref().map(signal::parse).transpose()?;
-        self.end_by(name_or_id, signal, options.timeout, false)
+        self.stop_with_signal(name_or_id, signal, options.timeout, false)
     }
 
-    fn end_by(
+    fn stop_with_signal(
         &self,
         name_or_id: &str,
         signal: Option<i32>,
@@ -95,12 +99,12 @@ impl Runtime {
         if !state.status.can_stop() {
             return Ok(None);
         }
-        match self.request(&record.id, &Request::Stop { signal, timeout, for_removal }) {
+        match self.send_shim_request(&record.id, &Request::Stop { signal, timeout, for_removal }) {
             Ok(stream) => {
                 let patience = u64::try_from(timeout.unwrap_or(record.resolved.stop_timeout)).ok();
-                let patience = patience.map(|seconds| Duration::from_secs(seconds).saturating_add(KILL_PATIENCE));
-                if !self.ends_within(&record.id, state.shim, &stream, patience)? {
-                    self.end_by_force(&record, state.shim)?;
+                let patience = patience.map(|seconds| Duration::from_secs(seconds).saturating_add(KILL_TIMEOUT));
+                if !self.stops_within_timeout(&record.id, state.shim, &stream, patience)? {
+                    self.kill_unresponsive_shim(&record, state.shim)?;
                 }
             }
             // It ended meanwhile.
@@ -112,7 +116,7 @@ impl Runtime {
 
     /// Whether a shim that was asked to stop finishes in time. Once its process has exited, `patience` is extended
     /// while other containers ahead of it leave their networks, which they do one at a time.
-    fn ends_within(
+    fn stops_within_timeout(
         &self,
         id: &str,
         shim: Option<ProcessId>,
@@ -127,26 +131,26 @@ impl Runtime {
                 ended => return ended.map(|_| true),
             }
             let has_ended = self.state(id).is_ok_and(|state| state.is_none_or(|state| !state.status.is_active()));
-            let last = self.net().last_to_leave_before(&SandboxId::new(id)?);
+            let last = self.net().last_disconnect_started_at(&SandboxId::new(id)?);
             if !has_ended || known.replace(last) == Some(last) {
                 return Ok(false);
             }
-            patience = Some(if last.is_some() { ANSWER_PATIENCE } else { KILL_PATIENCE });
+            patience = Some(if last.is_some() { SHIM_RESPONSE_TIMEOUT } else { KILL_TIMEOUT });
         }
     }
 
     /// Ends a container by SIGKILL that is removed next.
-    pub(super) fn end_for_removal(&self, id: &str) -> Result<()> {
-        self.end_by(id, Some(libc::SIGKILL), Some(0), true).map(drop)
+    pub(super) fn kill_for_removal(&self, id: &str) -> Result<()> {
+        self.stop_with_signal(id, Some(libc::SIGKILL), Some(0), true).map(drop)
     }
 
     /// Ends a container whose shim does not get it done: the shim first, then what it leaves.
-    fn end_by_force(&self, record: &ContainerRecord, shim: Option<ProcessId>) -> Result<()> {
+    fn kill_unresponsive_shim(&self, record: &ContainerRecord, shim: Option<ProcessId>) -> Result<()> {
         let id = &record.id;
         tracing::warn!(container.id = %id, "killing the container's shim because it does not respond");
         if let Some(shim) = shim.filter(|shim| shim.is_alive()) {
             sys::kill(shim.pid, libc::SIGKILL).ok();
-            shim.await_end(KILL_PATIENCE);
+            shim.await_end(KILL_TIMEOUT);
         }
         let lock = match self.lock(id) {
             Err(Error::NoSuchContainer(_)) => return Ok(()),
@@ -176,16 +180,16 @@ impl Runtime {
             return self.signal(name_or_id, signal);
         }
         let (record, state) = self.record(name_or_id)?;
-        Verb::Kill.require(state.status, &record.id)?;
-        self.end_by(&record.id, Some(libc::SIGKILL), Some(0), false).map(drop)
+        Operation::Kill.require(state.status, &record.id)?;
+        self.stop_with_signal(&record.id, Some(libc::SIGKILL), Some(0), false).map(drop)
     }
 
     /// The same, but waits for nothing.
     pub(crate) fn signal(&self, name_or_id: &str, signal: &str) -> Result<()> {
         let signal = signal::parse(signal)?;
         let (record, state) = self.record(name_or_id)?;
-        Verb::Kill.require(state.status, &record.id)?;
-        self.ask(&record.id, &Request::Kill { signal })
+        Operation::Kill.require(state.status, &record.id)?;
+        self.call_shim(&record.id, &Request::Kill { signal })
     }
 
     /// Changes what a running container's files in memory hold, in their order; `None` leaves one as it is. The program gets
@@ -203,10 +207,10 @@ impl Runtime {
         let signals = signals.iter().map(|signal| signal.as_deref().map(signal::parse).transpose());
         let signals = signals.collect::<Result<_, _>>()?;
         let id = self.resolve(name_or_id)?;
-        let handed = Handed::new(contents.iter().flatten()).map_err(Error::system("memfd_create"))?;
+        let handed = ContentsMemfd::new(contents.iter().flatten()).map_err(Error::system("memfd_create"))?;
         let source = format!("/proc/{}/fd/{}", process::own_id().pid, handed.as_fd().as_raw_fd()).into();
         let sizes = contents.iter().map(|content| content.as_ref().map(|bytes| bytes.len() as u64)).collect();
-        self.ask(&id, &Request::Files { source, sizes, signals })
+        self.call_shim(&id, &Request::Files { source, sizes, signals })
     }
 
     /// Makes a running container stop by itself after `left`, unless the lease is renewed before; `None` cancels the
@@ -215,9 +219,9 @@ impl Runtime {
     /// # Errors
     /// [`Error::NotRunning`], [`Error::Refused`] by a shim of an earlier release.
     pub fn lease(&self, name_or_id: &str, left: Option<Duration>) -> Result<()> {
-        let until_ms = left.map(process::until_ms);
+        let until_ms = left.map(process::boot_deadline_ms);
         let id = self.resolve(name_or_id)?;
-        self.ask(&id, &Request::Lease { until_ms })
+        self.call_shim(&id, &Request::Lease { until_ms })
     }
 
     /// Stops a container that runs, and starts it. Returns what the user should know.
@@ -262,8 +266,8 @@ impl Runtime {
     /// [`Error::NotRunning`], [`Error::AlreadyPaused`], or the host cannot freeze.
     pub fn pause(&self, name_or_id: &str) -> Result<()> {
         let (record, state) = self.record(name_or_id)?;
-        Verb::Pause.require(state.status, &record.id)?;
-        self.ask(&record.id, &Request::Pause)
+        Operation::Pause.require(state.status, &record.id)?;
+        self.call_shim(&record.id, &Request::Pause)
     }
 
     /// Lets them go on.
@@ -272,8 +276,8 @@ impl Runtime {
     /// [`Error::NotPaused`].
     pub fn unpause(&self, name_or_id: &str) -> Result<()> {
         let (record, state) = self.record(name_or_id)?;
-        Verb::Unpause.require(state.status, &record.id)?;
-        self.ask(&record.id, &Request::Unpause)
+        Operation::Unpause.require(state.status, &record.id)?;
+        self.call_shim(&record.id, &Request::Unpause)
     }
 
     /// Sets the size of a container's terminal.
@@ -282,8 +286,8 @@ impl Runtime {
     /// [`Error::NotRunning`].
     pub fn resize(&self, name_or_id: &str, rows: u16, columns: u16) -> Result<()> {
         let (record, state) = self.record(name_or_id)?;
-        Verb::Resize.require(state.status, &record.id)?;
-        self.ask(&record.id, &Request::Resize { rows, columns })
+        Operation::Resize.require(state.status, &record.id)?;
+        self.call_shim(&record.id, &Request::Resize { rows, columns })
     }
 
     /// Waits until a container does not run and will not be started again by itself; returns the exit code.
@@ -295,7 +299,7 @@ impl Runtime {
         if !state.status.is_active() {
             return Ok(state.exit_code);
         }
-        match self.request(&record.id, &Request::Wait { next: false }) {
+        match self.send_shim_request(&record.id, &Request::Wait { next: false }) {
             Ok(stream) => self.await_end(&record.id, state.shim, &stream),
             Err(Error::NotRunning(_)) => self.after_hang_up(&record.id, state.shim),
             Err(error) => Err(error),
@@ -313,9 +317,9 @@ impl Runtime {
 
     fn update_locked(&self, id: &str, update: &Update) -> Result<()> {
         let (mut record, state) = self.load(id)?.ok_or_else(|| Error::NoSuchContainer(id.to_owned()))?;
-        Verb::Update.require(state.status, id)?;
+        Operation::Update.require(state.status, id)?;
         let limits = &mut record.config.limits;
-        overlay_limits(limits, update);
+        merge_limits(limits, update);
         let mut resources =
             resolve::resources(limits, &record.config.device_rules, skep_common::procfs::processor_count())?;
         if let Some(policy) = update.restart {
@@ -337,7 +341,7 @@ impl Runtime {
             launch.container.resources = resources;
             launch.store(&self.paths(id))?;
             if state.status.is_active() {
-                self.ask(id, &Request::Reload)?;
+                self.call_shim(id, &Request::Reload)?;
             }
         }
         self.journal().container(&record, "update", &[]);
@@ -345,44 +349,44 @@ impl Runtime {
     }
 
     /// Connects to a container's shim and sends a request.
-    pub(crate) fn request(&self, id: &str, request: &Request) -> Result<UnixStream> {
-        let mut stream = self.connect(id)?;
+    pub(crate) fn send_shim_request(&self, id: &str, request: &Request) -> Result<UnixStream> {
+        let mut stream = self.connect_to_shim(id)?;
         // A stopped shim would not read the request until it is continued.
         if let Ok(shim) = getsockopt(&stream, PeerCredentials) {
             sys::kill(shim.pid(), libc::SIGCONT).ok();
         }
-        control::send_request(&mut stream, request).map_err(|source| unreached(id, source))?;
+        control::send_request(&mut stream, request).map_err(|source| shim_unreachable_error(id, source))?;
         Ok(stream)
     }
 
     /// Connects to a container's shim.
-    pub(crate) fn connect(&self, id: &str) -> Result<UnixStream> {
+    pub(crate) fn connect_to_shim(&self, id: &str) -> Result<UnixStream> {
         let connected = files::open_socket(&self.paths(id).run, "shim.sock", UnixStream::connect);
-        connected.map_err(|source| unreached(id, source))
+        connected.map_err(|source| shim_unreachable_error(id, source))
     }
 
     /// A request that is answered at once.
-    fn ask(&self, id: &str, request: &Request) -> Result<()> {
-        self.ask_for(id, request).map(drop)
+    fn call_shim(&self, id: &str, request: &Request) -> Result<()> {
+        self.query_shim(id, request).map(drop)
     }
 
     /// The same, for one whose answer says something.
-    pub(crate) fn ask_for(&self, id: &str, request: &Request) -> Result<Vec<u8>> {
-        self.answer(id, &mut self.request(id, request)?)
+    pub(crate) fn query_shim(&self, id: &str, request: &Request) -> Result<Vec<u8>> {
+        self.read_shim_response(id, &mut self.send_shim_request(id, request)?)
     }
 
     /// Freezes a container's processes until the returned stream is closed, which also happens if the caller dies.
-    pub(crate) fn hold(&self, id: &str) -> Result<UnixStream> {
-        let mut stream = self.request(id, &Request::Hold)?;
-        self.answer(id, &mut stream).map(|_| stream)
+    pub(crate) fn freeze_while_held(&self, id: &str) -> Result<UnixStream> {
+        let mut stream = self.send_shim_request(id, &Request::Hold)?;
+        self.read_shim_response(id, &mut stream).map(|_| stream)
     }
 
-    fn answer(&self, id: &str, stream: &mut UnixStream) -> Result<Vec<u8>> {
+    fn read_shim_response(&self, id: &str, stream: &mut UnixStream) -> Result<Vec<u8>> {
         let failed = |source: std::io::Error| match source.kind() {
             ErrorKind::WouldBlock => Error::ShimHangs(id.to_owned()),
             _ => Error::Shim { id: id.to_owned(), source },
         };
-        stream.set_read_timeout(Some(ANSWER_PATIENCE)).map_err(Error::system("setsockopt (SO_RCVTIMEO)"))?;
+        stream.set_read_timeout(Some(SHIM_RESPONSE_TIMEOUT)).map_err(Error::system("setsockopt (SO_RCVTIMEO)"))?;
         loop {
             match control::read_frame(stream).map_err(failed)? {
                 Some((kind::DONE, answer)) => return Ok(answer),
@@ -416,7 +420,7 @@ impl Runtime {
 }
 
 /// The error for a request that did not reach the shim, which may just have exited.
-fn unreached(id: &str, source: std::io::Error) -> Error {
+fn shim_unreachable_error(id: &str, source: std::io::Error) -> Error {
     match source.kind() {
         ErrorKind::NotFound | ErrorKind::ConnectionRefused | ErrorKind::BrokenPipe | ErrorKind::ConnectionReset => {
             Error::NotRunning(id.to_owned())
@@ -425,7 +429,7 @@ fn unreached(id: &str, source: std::io::Error) -> Error {
     }
 }
 
-fn overlay_limits(limits: &mut Limits, Update { limits: update, unlimited, .. }: &Update) {
+fn merge_limits(limits: &mut Limits, Update { limits: update, unlimited, .. }: &Update) {
     let (old, new) = (&mut limits.cgroup, update.cgroup.clone());
     old.memory_swap = new.memory_swap.or(if new.memory.is_some() { None } else { old.memory_swap });
     old.memory = new.memory.or(old.memory);
@@ -456,7 +460,7 @@ fn overlay_limits(limits: &mut Limits, Update { limits: update, unlimited, .. }:
 
 #[cfg(test)]
 mod tests {
-    use super::{Update, overlay_limits};
+    use super::{Update, merge_limits};
     use crate::kernel::{BlockLimit, BlockLimitKind, CgroupLimits};
     use crate::records::config::Limits;
 
@@ -475,7 +479,7 @@ mod tests {
         ]);
         let unlimited = vec![BlockLimitKind::ReadBytes];
         let change = Update { limits: limits(vec![limit(b, BlockLimitKind::Reads, 4)]), unlimited, restart: None };
-        overlay_limits(&mut present, &change);
+        merge_limits(&mut present, &change);
         let expected = vec![
             limit(a, BlockLimitKind::Reads, 0),
             limit(a, BlockLimitKind::Writes, 2),

@@ -17,26 +17,26 @@ use crate::error::{Error, Result};
 use crate::files::FileLock;
 use crate::kernel::{Mount, MountKind};
 use crate::records::config::{ContainerConfig, ContainerRecord, NetworkMode, OwnIds};
-use crate::rootless::ids::{name_of, ranges};
+use crate::rootless::ids::{login_name, parse_subid_ranges};
 use crate::runtime::Runtime;
 
 /// The subuid(5) users whose ranges are split among individual containers: skep's own, or podman's, whose containers
 /// may then get the same IDs.
-const OWNERS: [&str; 2] = ["skep", "containers"];
+const RANGE_OWNERS: [&str; 2] = ["skep", "containers"];
 /// The user whose range all containers get with Docker's `"userns-remap": "default"`.
 const DEFAULT_OWNER: &str = "dockremap";
 /// Default number of IDs for a container.
-const SIZE: u32 = 65_536;
+const DEFAULT_RANGE_SIZE: u32 = 65_536;
 /// The fewest IDs that programs work with.
-const SIZE_MIN: u32 = 1024;
+const MIN_RANGE_SIZE: u32 = 1024;
 /// Fallback ranges if none is configured: IDs left free by distributions, useradd(8), systemd and domain users (SSSD,
 /// FreeIPA). The first is shared by all containers, the second is split among individual ones.
-const FREE: OwnIds = OwnIds { user: 0x7740_0000, group: 0x7740_0000, count: SIZE };
-const FREE_FOR_ONE: OwnIds = OwnIds { user: 0x7741_0000, group: 0x7741_0000, count: 0x08bd_0000 };
+const FALLBACK_SHARED_RANGE: OwnIds = OwnIds { user: 0x7740_0000, group: 0x7740_0000, count: DEFAULT_RANGE_SIZE };
+const FALLBACK_AUTO_RANGE: OwnIds = OwnIds { user: 0x7741_0000, group: 0x7741_0000, count: 0x08bd_0000 };
 
 /// What `--userns` asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wanted {
+pub(super) enum UsernsMode {
     /// The host's configured default.
     Default,
     /// The machine's ids.
@@ -45,21 +45,21 @@ pub(super) enum Wanted {
     Own(u32),
 }
 
-impl Wanted {
+impl UsernsMode {
     /// Parses podman's syntax.
     ///
     /// # Errors
     /// [`Error::InvalidConfig`].
-    pub(super) fn of(mode: &str) -> Result<Self> {
+    pub(super) fn parse(mode: &str) -> Result<Self> {
         let size = match mode {
             "" => return Ok(Self::Default),
             "host" => return Ok(Self::Host),
-            "auto" => Some(SIZE),
+            "auto" => Some(DEFAULT_RANGE_SIZE),
             other => other.strip_prefix("auto:size=").and_then(|size| size.parse().ok()),
         };
-        size.filter(|size| *size >= SIZE_MIN).map(Self::Own).ok_or_else(|| {
+        size.filter(|size| *size >= MIN_RANGE_SIZE).map(Self::Own).ok_or_else(|| {
             Error::InvalidConfig(format!(
-                "--userns: invalid USER mode {mode:?}: use host, auto, or auto:size=NUMBER with {SIZE_MIN} ids at least"
+                "--userns: invalid USER mode {mode:?}: use host, auto, or auto:size=NUMBER with {MIN_RANGE_SIZE} ids at least"
             ))
         })
     }
@@ -78,15 +78,15 @@ impl Runtime {
         !in_user_namespace() && default_ids().is_ok_and(|ids| ids.is_some())
     }
 
-    /// The ID range for a container about to be created; `None` if it uses the host's IDs or if [`Runtime::take_ids`]
+    /// The ID range for a container about to be created; `None` if it uses the host's IDs or if [`Runtime::allocate_id_range`]
     /// allocates a range.
-    pub(super) fn given_ids(&self, config: &ContainerConfig) -> Result<Option<OwnIds>> {
+    pub(super) fn inherited_id_range(&self, config: &ContainerConfig) -> Result<Option<OwnIds>> {
         let invalid = |message: &str| Err(Error::InvalidConfig(message.to_owned()));
-        let wanted = Wanted::of(&config.userns_mode)?;
-        let has_own = matches!(wanted, Wanted::Own(_));
-        let default = if wanted == Wanted::Default { default_ids() } else { Ok(None) };
-        let is_alone = dependencies::shares(config).next().is_none();
-        if wanted == Wanted::Host || (!has_own && is_alone && matches!(default, Ok(None))) {
+        let wanted = UsernsMode::parse(&config.userns_mode)?;
+        let has_own = matches!(wanted, UsernsMode::Own(_));
+        let default = if wanted == UsernsMode::Default { default_ids() } else { Ok(None) };
+        let is_alone = dependencies::namespace_owners(config).next().is_none();
+        if wanted == UsernsMode::Host || (!has_own && is_alone && matches!(default, Ok(None))) {
             return Ok(None);
         }
         if in_user_namespace() {
@@ -100,7 +100,7 @@ impl Runtime {
         }
         let default = default?;
         // A container that does not exist yet is reported at start.
-        let shared = dependencies::shares(config).filter_map(|other| self.record(other).ok());
+        let shared = dependencies::namespace_owners(config).filter_map(|other| self.record(other).ok());
         let mut shared = shared.map(|(record, _)| record.resolved.own_ids);
         let first = shared.next();
         if first.is_some_and(|first| shared.any(|other| other != first)) {
@@ -111,26 +111,26 @@ impl Runtime {
         }
         let ids = first.flatten().or(default);
         if ids.is_some() || has_own {
-            check(config)?;
+            validate_userns_options(config)?;
         }
         Ok(ids)
     }
 
     /// Finds ids for a container that is to have some of its own. They are free as long as the lock is held, and until its
     /// record is removed.
-    pub(super) fn take_ids(&self, record: &mut ContainerRecord) -> Result<Option<FileLock>> {
-        let Wanted::Own(size) = Wanted::of(&record.config.userns_mode)? else { return Ok(None) };
+    pub(super) fn allocate_id_range(&self, record: &mut ContainerRecord) -> Result<Option<FileLock>> {
+        let UsernsMode::Own(size) = UsernsMode::parse(&record.config.userns_mode)? else { return Ok(None) };
         if record.resolved.own_ids.is_some() {
             return Ok(None);
         }
         let lock = FileLock::exclusive(&self.roots().containers().join("ids.lock"))?;
         let taken: Vec<OwnIds> = self.records()?.into_iter().filter_map(|record| record.resolved.own_ids).collect();
-        let all = OWNERS.into_iter().find_map(set_apart).unwrap_or(FREE_FOR_ONE);
-        let found = free(all, size, &taken).ok_or_else(|| {
+        let all = RANGE_OWNERS.into_iter().find_map(subordinate_range).unwrap_or(FALLBACK_AUTO_RANGE);
+        let found = find_free_range(all, size, &taken).ok_or_else(|| {
             Error::InvalidConfig(format!(
                 "no range of {size} ids is left for a user namespace: remove containers, ask for fewer (--userns \
                  auto:size=…), or give the user {} a larger range in /etc/subuid and /etc/subgid",
-                OWNERS[0]
+                RANGE_OWNERS[0]
             ))
         });
         record.resolved.own_ids = Some(found?);
@@ -143,7 +143,7 @@ impl Runtime {
         if record.resolved.own_ids.is_none() {
             return Ok(());
         }
-        for other in dependencies::shares(&record.config) {
+        for other in dependencies::namespace_owners(&record.config) {
             let (other, _) = self.record(other)?;
             if other.resolved.own_ids != record.resolved.own_ids {
                 return Err(Error::InvalidConfig(format!(
@@ -157,11 +157,11 @@ impl Runtime {
     }
 
     /// Turns off ID mapping for volumes that bind a host directory: host directories keep their owners.
-    pub(super) fn keep_hosts_owners(&self, record: &ContainerRecord, mounts: &mut [Mount]) -> Result<()> {
+    pub(super) fn disable_idmap_for_host_volumes(&self, record: &ContainerRecord, mounts: &mut [Mount]) -> Result<()> {
         if record.resolved.own_ids.is_none() {
             return Ok(());
         }
-        for volume in self.volumes_of_host(record)? {
+        for volume in self.host_backed_volumes(record)? {
             for mount in mounts.iter_mut() {
                 if let MountKind::Bind { source, own_ids, .. } = &mut mount.kind
                     && *source == volume
@@ -180,13 +180,13 @@ impl Runtime {
             let (_, state) = self.record(other).ok()?;
             File::open(format!("/proc/{}/ns/user", state.init?.pid)).ok()
         };
-        let shared = dependencies::shares(&record.config).find_map(users_of);
+        let shared = dependencies::namespace_owners(&record.config).find_map(users_of);
         Ok(self.net().provide_namespace(sandbox, || ids.new_network(shared.as_ref().map(AsFd::as_fd)))?)
     }
 }
 
 /// Rejects options that are incompatible with a user namespace, with Docker's messages.
-fn check(config: &ContainerConfig) -> Result<()> {
+fn validate_userns_options(config: &ContainerConfig) -> Result<()> {
     let refusals = [
         (
             config.privileged,
@@ -214,8 +214,8 @@ fn default_ids() -> Result<Option<OwnIds>> {
     let remap = settings.userns_remap;
     match remap.split(':').next().unwrap_or_default() {
         "" => Ok(None),
-        "default" => Ok(Some(set_apart(DEFAULT_OWNER).unwrap_or(FREE))),
-        user => match set_apart(user) {
+        "default" => Ok(Some(subordinate_range(DEFAULT_OWNER).unwrap_or(FALLBACK_SHARED_RANGE))),
+        user => match subordinate_range(user) {
             Some(ids) => Ok(Some(ids)),
             None => Err(Error::InvalidConfig(format!(
                 "`userns-remap` in {SETTINGS} names {user}, who has no range in /etc/subuid and /etc/subgid: add one \
@@ -226,17 +226,17 @@ fn default_ids() -> Result<Option<OwnIds>> {
 }
 
 /// The first subordinate ID range of a user, given by name or UID.
-fn set_apart(user: &str) -> Option<OwnIds> {
+fn subordinate_range(user: &str) -> Option<OwnIds> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let name = user.parse().ok().and_then(|uid| name_of(uid, &read("/etc/passwd")));
+    let name = user.parse().ok().and_then(|uid| login_name(uid, &read("/etc/passwd")));
     let names = [user, name.as_deref().unwrap_or(user)];
-    let first = |path: &str| ranges(&read(path), &names, 0).get(1).copied();
+    let first = |path: &str| parse_subid_ranges(&read(path), &names, 0).get(1).copied();
     let ([_, user, users], [_, group, groups]) = (first("/etc/subuid")?, first("/etc/subgid")?);
     Some(OwnIds { user, group, count: users.min(groups) })
 }
 
 /// The first unused range of this size.
-fn free(all: OwnIds, size: u32, taken: &[OwnIds]) -> Option<OwnIds> {
+fn find_free_range(all: OwnIds, size: u32, taken: &[OwnIds]) -> Option<OwnIds> {
     let part = |from: u32| {
         from.checked_add(size).filter(|end| *end <= all.count)?;
         Some(OwnIds { user: all.user.checked_add(from)?, group: all.group.checked_add(from)?, count: size })
@@ -266,11 +266,14 @@ mod tests {
 
     #[test]
     fn podmans_words_say_who_a_container_is() {
-        let wanted = |mode: &str| Wanted::of(mode).ok();
-        assert_eq!(["", "host"].map(wanted), [Some(Wanted::Default), Some(Wanted::Host)]);
-        assert_eq!(["auto", "auto:size=5000"].map(wanted), [Some(Wanted::Own(SIZE)), Some(Wanted::Own(5000))]);
+        let wanted = |mode: &str| UsernsMode::parse(mode).ok();
+        assert_eq!(["", "host"].map(wanted), [Some(UsernsMode::Default), Some(UsernsMode::Host)]);
+        assert_eq!(
+            ["auto", "auto:size=5000"].map(wanted),
+            [Some(UsernsMode::Own(DEFAULT_RANGE_SIZE)), Some(UsernsMode::Own(5000))]
+        );
         for mode in ["private", "auto:", "auto:size=", "auto:size=10", "auto:uidmapping=0:0:1", "keep-id", "HOST"] {
-            let refusal = Wanted::of(mode).unwrap_err().to_string();
+            let refusal = UsernsMode::parse(mode).unwrap_err().to_string();
             assert!(refusal.starts_with(&format!("--userns: invalid USER mode {mode:?}")), "{refusal}");
         }
     }
@@ -281,23 +284,23 @@ mod tests {
         let ids = |from: u32, count: u32| OwnIds { user: 1000 + from, group: 5000 + from, count };
         let mut taken = Vec::new();
         for expected in [ids(0, 40), ids(40, 40)] {
-            let found = free(all, 40, &taken).unwrap();
+            let found = find_free_range(all, 40, &taken).unwrap();
             assert_eq!(found, expected);
             taken.push(found);
         }
-        assert_eq!(free(all, 40, &taken), None);
-        assert_eq!(free(all, 20, &taken), Some(ids(80, 20)));
+        assert_eq!(find_free_range(all, 40, &taken), None);
+        assert_eq!(find_free_range(all, 20, &taken), Some(ids(80, 20)));
         // The place of one that is removed is the next one's.
         taken.remove(0);
-        assert_eq!(free(all, 40, &taken), Some(ids(0, 40)));
+        assert_eq!(find_free_range(all, 40, &taken), Some(ids(0, 40)));
         // Groups may have been set apart elsewhere meanwhile.
         let moved = OwnIds { user: 1, group: 5000, count: 10 };
-        assert_eq!(free(all, 20, &[moved]), Some(ids(10, 20)));
+        assert_eq!(find_free_range(all, 20, &[moved]), Some(ids(10, 20)));
     }
 
     #[test]
     fn what_a_user_namespace_takes_away_is_refused_in_dockers_words() {
-        let refusal = |config: ContainerConfig| check(&config).map_err(|error| error.to_string());
+        let refusal = |config: ContainerConfig| validate_userns_options(&config).map_err(|error| error.to_string());
         assert_eq!(refusal(ContainerConfig::default()), Ok(()));
         let privileged = refusal(ContainerConfig { privileged: true, ..Default::default() }).unwrap_err();
         assert!(privileged.starts_with("privileged mode is incompatible with user namespaces."), "{privileged}");

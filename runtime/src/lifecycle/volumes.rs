@@ -20,18 +20,18 @@ use crate::files::{self, FileLock};
 use crate::kernel::KernelError;
 use crate::kernel::filesystem::{is_mount_point, mount_from, unmount};
 use crate::records::config::{ContainerRecord, MountType};
-use crate::records::volume_options::Source;
+use crate::records::volume_options::VolumeMountSource;
 use crate::records::volumes::Volume;
 use crate::runtime::Runtime;
 
 impl Runtime {
     /// Mounts what a container's volumes need, for as long as it is not [released](Self::release_volumes).
     pub(super) fn mount_volumes(&self, record: &ContainerRecord) -> Result<()> {
-        for (volume, source) in self.volumes_elsewhere(record)? {
+        for (volume, source) in self.external_volumes(record)? {
             let users = self.roots().volumes_in_use().join(&volume.name);
             files::make_directory(&users)?;
             let _lock = FileLock::exclusive(&users.join("lock"))?;
-            files::replace_for_now(&users.join(&record.id), b"", 0o600)?;
+            files::replace_volatile(&users.join(&record.id), b"", 0o600)?;
             if !is_mount_point(&volume.mountpoint) {
                 source.mount(&volume.mountpoint)?;
             }
@@ -40,8 +40,8 @@ impl Runtime {
     }
 
     /// The same for the calling thread alone, whose mount namespace ends with it.
-    pub(crate) fn mount_volumes_here(&self, record: &ContainerRecord) -> Result<()> {
-        for (volume, source) in self.volumes_elsewhere(record)? {
+    pub(crate) fn mount_volumes_for_thread(&self, record: &ContainerRecord) -> Result<()> {
+        for (volume, source) in self.external_volumes(record)? {
             if !is_mount_point(&volume.mountpoint) {
                 source.mount(&volume.mountpoint)?;
             }
@@ -68,26 +68,26 @@ impl Runtime {
     }
 
     /// The mount points of a container's volumes that bind a host directory.
-    pub(super) fn volumes_of_host(&self, record: &ContainerRecord) -> Result<Vec<PathBuf>> {
-        let found = self.volumes_elsewhere(record)?.into_iter();
+    pub(super) fn host_backed_volumes(&self, record: &ContainerRecord) -> Result<Vec<PathBuf>> {
+        let found = self.external_volumes(record)?.into_iter();
         Ok(found.filter(|(_, source)| source.is_directory()).map(|(volume, _)| volume.mountpoint).collect())
     }
 
-    fn volumes_elsewhere(&self, record: &ContainerRecord) -> Result<Vec<(Volume, Source)>> {
-        let mut found: Vec<(Volume, Source)> = Vec::new();
+    fn external_volumes(&self, record: &ContainerRecord) -> Result<Vec<(Volume, VolumeMountSource)>> {
+        let mut found: Vec<(Volume, VolumeMountSource)> = Vec::new();
         for point in &record.mounts {
             let MountType::Volume { name, .. } = &point.kind else { continue };
             if found.iter().any(|(volume, _)| volume.name == *name) {
                 continue;
             }
             let volume = self.volumes().get(name)?;
-            found.extend(Source::of(&volume.options)?.map(|source| (volume, source)));
+            found.extend(VolumeMountSource::from_options(&volume.options)?.map(|source| (volume, source)));
         }
         Ok(found)
     }
 }
 
-impl Source {
+impl VolumeMountSource {
     /// Mounts it in the calling thread's mount namespace.
     pub(super) fn mount(&self, target: &Path) -> Result<()> {
         let failed = |reason: String| KernelError::Mount {
@@ -95,7 +95,7 @@ impl Source {
             target: target.display().to_string(),
             source: std::io::Error::other(reason),
         };
-        let look_up = |name: &str| match skep_image::addresses_of_now(name) {
+        let look_up = |name: &str| match skep_image::resolve_blocking(name) {
             Ok(addresses) => addresses.first().map(ToString::to_string).ok_or_else(|| format!("no such host: {name}")),
             Err(error) => Err(error),
         };

@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 
 /// The container's details that tag templates and log drivers can use.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Subject<'a> {
+pub(crate) struct ContainerInfo<'a> {
     pub(crate) id: &'a str,
     pub(crate) name: &'a str,
     /// As the user has called it.
@@ -28,7 +28,7 @@ pub(crate) struct Subject<'a> {
     pub(crate) host: &'a str,
 }
 
-impl Subject<'_> {
+impl ContainerInfo<'_> {
     /// The program and its arguments.
     pub(crate) fn command(&self) -> String {
         [self.entrypoint, self.cmd].concat().join(" ")
@@ -67,11 +67,11 @@ pub fn log_attributes(
     labels: &BTreeMap<String, String>,
     env: &[String],
 ) -> Result<BTreeMap<String, String>> {
-    chosen(&mut Options::new("", options), labels, env)
+    take_attributes(&mut Options::new("", options), labels, env)
 }
 
 /// As [`log_attributes`]; the options are taken.
-pub(super) fn chosen(
+pub(super) fn take_attributes(
     options: &mut Options<'_>,
     labels: &BTreeMap<String, String>,
     env: &[String],
@@ -81,7 +81,7 @@ pub(super) fn chosen(
     let mut chosen = BTreeMap::new();
     for (names, pattern, all) in [("labels", "labels-regex", labels), ("env", "env-regex", &variables)] {
         let named: Vec<&str> = options.take(names).into_iter().flat_map(|names| names.split(',')).collect();
-        let pattern = options.read(pattern, |pattern| Regex::new(pattern).ok())?;
+        let pattern = options.parse_with(pattern, |pattern| Regex::new(pattern).ok())?;
         let is_chosen = |name: &str| named.contains(&name) || pattern.as_ref().is_some_and(|it| it.is_match(name));
         let found = all.iter().filter(|(name, _)| is_chosen(name));
         chosen.extend(found.map(|(name, value)| (name.clone(), value.clone())));
@@ -99,9 +99,9 @@ pub(crate) mod tests {
     }
 
     /// Has a look at a container called `web`.
-    pub(crate) fn with_subject<T>(look: impl FnOnce(Subject<'_>) -> T) -> T {
+    pub(crate) fn with_subject<T>(look: impl FnOnce(ContainerInfo<'_>) -> T) -> T {
         let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
-        look(Subject {
+        look(ContainerInfo {
             id: &"0123456789abcdef".repeat(4),
             name: "web",
             image: "nginx:1",

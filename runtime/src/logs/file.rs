@@ -20,13 +20,13 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::LogStream;
 use super::entry::LogEntry;
-use super::settings::Kept;
+use super::settings::LogFileSettings;
 use crate::kernel::helper::Helper;
 
 /// A log as it is written.
 #[derive(Debug)]
 pub(crate) struct LogFile {
-    kept: Kept,
+    kept: LogFileSettings,
     /// What every entry of docker's form has beside the text, as JSON; empty for nothing.
     attributes: String,
     file: Option<File>,
@@ -43,7 +43,7 @@ pub(crate) struct LogFile {
 }
 
 impl LogFile {
-    pub(crate) fn new(kept: Kept) -> Self {
+    pub(crate) fn new(kept: LogFileSettings) -> Self {
         let attributes = match kept.attributes.is_empty() {
             true => String::new(),
             false => serde_json::to_string(&kept.attributes).unwrap_or_default(),
@@ -63,16 +63,16 @@ impl LogFile {
         if self.is_full() {
             self.rotate();
         }
-        self.put(time, stream, text);
+        self.write_or_count_lost(time, stream, text);
     }
 
     /// The compressor's pipe, if entries are held until it closes.
-    pub(crate) fn waits_for(&self) -> Option<BorrowedFd<'_>> {
+    pub(crate) fn blocked_on(&self) -> Option<BorrowedFd<'_>> {
         self.compressor.as_ref().filter(|_| !self.held.is_empty()).map(AsFd::as_fd)
     }
 
     /// Waits for the compressor to exit and writes the held entries.
-    pub(crate) fn go_on(&mut self) {
+    pub(crate) fn resume_after_compression(&mut self) {
         if let Some(mut compressor) = self.compressor.take() {
             compressor.read_to_end(&mut Vec::new()).ok();
         }
@@ -83,20 +83,20 @@ impl LogFile {
 
     /// Called when the container has exited: writes the held entries, into the full file once `patience` has passed,
     /// and frees the write buffer.
-    pub(crate) fn rest(&mut self, patience: Duration) {
+    pub(crate) fn flush_at_exit(&mut self, patience: Duration) {
         let end = Instant::now() + patience;
-        while let Some(compressor) = self.waits_for()
+        while let Some(compressor) = self.blocked_on()
             && has_ended(compressor, end.saturating_duration_since(Instant::now()))
         {
-            self.go_on();
+            self.resume_after_compression();
         }
         for LogEntry { time, stream, line, .. } in mem::take(&mut self.held) {
-            self.put(time, stream, &line);
+            self.write_or_count_lost(time, stream, &line);
         }
         self.record = Vec::new();
     }
 
-    fn put(&mut self, time: Timestamp, stream: LogStream, text: &[u8]) {
+    fn write_or_count_lost(&mut self, time: Timestamp, stream: LogStream, text: &[u8]) {
         let written = self.open().and_then(|()| {
             if self.lost > 0 {
                 let missing = LogEntry::missing(time, self.lost, &self.why);
@@ -154,29 +154,29 @@ impl LogFile {
     fn rotate(&mut self) {
         // Nothing is full while there is no file: where none can be made, each line would rotate those that are left.
         (self.file, self.size, self.compressor) = (None, 0, None);
-        let Kept { path, max_files, compress, .. } = &self.kept;
+        let LogFileSettings { path, max_files, compress, .. } = &self.kept;
         if *max_files <= 1 {
             fs::remove_file(path).ok();
             return;
         }
-        for last in names(path, max_files - 1) {
+        for last in rotated_paths(path, max_files - 1) {
             fs::remove_file(last).ok();
         }
         for index in (2..*max_files).rev() {
-            for (younger, older) in names(path, index - 1).iter().zip(names(path, index)) {
+            for (younger, older) in rotated_paths(path, index - 1).iter().zip(rotated_paths(path, index)) {
                 fs::rename(younger, older).ok();
             }
         }
-        let [rotated, _] = names(path, 1);
+        let [rotated, _] = rotated_paths(path, 1);
         fs::rename(path, &rotated).ok();
         if *compress {
-            self.compressor = begin_compressing(&rotated).ok();
+            self.compressor = spawn_compressor(&rotated).ok();
         }
     }
 }
 
 /// Where rotation has put a log's file, 1 being the youngest: as it was, and compressed.
-pub(super) fn names(log: &Path, index: u32) -> [PathBuf; 2] {
+pub(super) fn rotated_paths(log: &Path, index: u32) -> [PathBuf; 2] {
     [format!(".{index}"), format!(".{index}.gz")].map(|suffix| with_suffix(log, &suffix))
 }
 
@@ -212,18 +212,18 @@ fn has_ended(output: BorrowedFd<'_>, patience: Duration) -> bool {
 }
 
 /// Starts `skep __compress`. What is returned ends when it has ended.
-fn begin_compressing(path: &Path) -> io::Result<io::PipeReader> {
+fn spawn_compressor(path: &Path) -> io::Result<io::PipeReader> {
     let (end, output) = io::pipe()?;
     Helper::new("skep-compress").args(["__compress"]).args([path]).start(None, Some(output.as_fd()))?;
     Ok(end)
 }
 
 /// Identifies a file that is no longer written to. The inode alone may be reused once the file is gone.
-pub(super) fn stamp(status: &fs::Metadata) -> String {
+pub(super) fn file_fingerprint(status: &fs::Metadata) -> String {
     format!("{} {}.{:09}", status.ino(), status.mtime(), status.mtime_nsec())
 }
 
-/// Puts a compressed file in the place of a rotated one. A follower that has read the one knows the other by the [`stamp`] in
+/// Puts a compressed file in the place of a rotated one. A follower that has read the one knows the other by the [`file_fingerprint`] in
 /// its comment.
 ///
 /// # Errors
@@ -234,7 +234,7 @@ pub(crate) fn compress(path: &Path) -> io::Result<()> {
     let half = with_suffix(path, ".gz.tmp");
     let compressed = (|| {
         let file = File::options().create(true).write(true).truncate(true).mode(0o640).open(&half)?;
-        let mut writer = GzBuilder::new().comment(stamp(&status)).write(file, Compression::default());
+        let mut writer = GzBuilder::new().comment(file_fingerprint(&status)).write(file, Compression::default());
         io::copy(&mut source, &mut writer)?;
         // Before the other one goes: after a power cut, there would be neither.
         writer.finish()?.sync_all()?;
@@ -260,7 +260,7 @@ mod tests {
 
     fn log(directory: &tempfile::TempDir, max_size: u64, max_files: u32) -> LogFile {
         let path = directory.path().join("x.log");
-        LogFile::new(Kept { path, max_size: Some(max_size), max_files, ..Kept::default() })
+        LogFile::new(LogFileSettings { path, max_size: Some(max_size), max_files, ..LogFileSettings::default() })
     }
 
     fn say(log: &mut LogFile, text: &str) {
@@ -330,19 +330,19 @@ mod tests {
         let (reader, writer) = io::pipe().unwrap();
         log.compressor = Some(OwnedFd::from(reader).into());
         ["one", "two", "three"].into_iter().for_each(|text| say(&mut log, text));
-        assert!(log.waits_for().is_some());
+        assert!(log.blocked_on().is_some());
         assert_eq!(names_in(&directory), ["x.log"]);
         drop(writer);
-        log.go_on();
-        assert!(log.waits_for().is_none());
+        log.resume_after_compression();
+        assert!(log.blocked_on().is_none());
         assert_eq!(names_in(&directory), ["x.log", "x.log.1", "x.log.2"]);
         assert_eq!(lines(&log.kept.path), ["three\n"]);
         // The container ends before that process.
         let (reader, _writer) = io::pipe().unwrap();
         log.compressor = Some(OwnedFd::from(reader).into());
         say(&mut log, "four");
-        log.rest(Duration::ZERO);
-        assert!(log.waits_for().is_none());
+        log.flush_at_exit(Duration::ZERO);
+        assert!(log.blocked_on().is_none());
         assert_eq!(lines(&log.kept.path), ["three\n", "four\n"]);
     }
 

@@ -7,13 +7,13 @@ const LINE_MAX: usize = 16 << 10;
 
 /// What came since the last line ended, of each stream.
 #[derive(Debug, Default)]
-pub(crate) struct Lines {
+pub(crate) struct LineSplitter {
     partial: [Vec<u8>; 2],
 }
 
-impl Lines {
+impl LineSplitter {
     /// Takes output of one stream, and hands on every line that is whole, or too long.
-    pub(crate) fn take(&mut self, stream: LogStream, mut bytes: &[u8], mut each: impl FnMut(&[u8])) {
+    pub(crate) fn feed(&mut self, stream: LogStream, mut bytes: &[u8], mut each: impl FnMut(&[u8])) {
         let partial = &mut self.partial[stream as usize];
         while !bytes.is_empty() {
             let room = LINE_MAX - partial.len();
@@ -49,13 +49,13 @@ mod tests {
 
     #[test]
     fn lines_are_whole_however_they_come() {
-        let (mut lines, mut seen) = (Lines::default(), Vec::new());
+        let (mut lines, mut seen) = (LineSplitter::default(), Vec::new());
         for (stream, bytes) in [
             (LogStream::Stdout, b"one\ntw".as_slice()),
             (LogStream::Stderr, b"er\xffr\n"),
             (LogStream::Stdout, b"o\nrest"),
         ] {
-            lines.take(stream, bytes, |line| seen.push((stream, line.to_vec())));
+            lines.feed(stream, bytes, |line| seen.push((stream, line.to_vec())));
         }
         lines.finish(|stream, line| seen.push((stream, line.to_vec())));
         let expected = [
@@ -69,9 +69,9 @@ mod tests {
 
     #[test]
     fn a_line_without_end_is_cut() {
-        let (mut lines, mut lengths) = (Lines::default(), Vec::new());
+        let (mut lines, mut lengths) = (LineSplitter::default(), Vec::new());
         for bytes in [vec![b'x'; LINE_MAX + 10], b"\n".to_vec()] {
-            lines.take(LogStream::Stdout, &bytes, |line| lengths.push(line.len()));
+            lines.feed(LogStream::Stdout, &bytes, |line| lengths.push(line.len()));
         }
         assert_eq!(lengths, [LINE_MAX, 11]);
     }

@@ -21,9 +21,9 @@ impl<'a> Options<'a> {
         Self { driver, left, is_forgiving: false }
     }
 
-    /// Makes [`Self::refuse`] only log errors: the container already exists, and an earlier release accepted its
+    /// Makes [`Self::reject`] only log errors: the container already exists, and an earlier release accepted its
     /// options.
-    pub(super) fn forgiving(self) -> Self {
+    pub(super) fn lenient(self) -> Self {
         Self { is_forgiving: true, ..self }
     }
 
@@ -31,7 +31,7 @@ impl<'a> Options<'a> {
     ///
     /// # Errors
     /// The one that is given.
-    pub(super) fn refuse(&self, error: Error) -> Result<()> {
+    pub(super) fn reject(&self, error: Error) -> Result<()> {
         if !self.is_forgiving {
             return Err(error);
         }
@@ -45,7 +45,7 @@ impl<'a> Options<'a> {
     }
 
     /// Whether the option has exactly this value; if so, it is consumed.
-    pub(super) fn says(&mut self, name: &str, value: &str) -> bool {
+    pub(super) fn take_if_equal(&mut self, name: &str, value: &str) -> bool {
         let says = self.left.get(name) == Some(&value);
         if says {
             self.left.remove(name);
@@ -54,7 +54,7 @@ impl<'a> Options<'a> {
     }
 
     /// Whether an option is there, whatever it says.
-    pub(super) fn is_there(&mut self, name: &str) -> bool {
+    pub(super) fn take_is_present(&mut self, name: &str) -> bool {
         self.left.remove(name).is_some()
     }
 
@@ -62,11 +62,11 @@ impl<'a> Options<'a> {
     ///
     /// # Errors
     /// `read` returns `None`; the error names the option.
-    pub(super) fn read<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Option<T>) -> Result<Option<T>> {
+    pub(super) fn parse_with<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Option<T>) -> Result<Option<T>> {
         let Some(value) = self.take(name) else { return Ok(None) };
         let found = read(value);
         if found.is_none() {
-            self.refuse(Error::InvalidConfig(format!("invalid value {value:?} for log opt {name}")))?;
+            self.reject(Error::InvalidConfig(format!("invalid value {value:?} for log opt {name}")))?;
         }
         Ok(found)
     }
@@ -74,9 +74,9 @@ impl<'a> Options<'a> {
     /// Yes or no, as Go reads them.
     ///
     /// # Errors
-    /// As of [`Self::read`].
+    /// As of [`Self::parse_with`].
     pub(super) fn flag(&mut self, name: &str) -> Result<Option<bool>> {
-        self.read(name, |value| match value {
+        self.parse_with(name, |value| match value {
             "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
             "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
             _ => None,
@@ -86,25 +86,27 @@ impl<'a> Options<'a> {
     /// Bytes, more than none.
     ///
     /// # Errors
-    /// As of [`Self::read`].
+    /// As of [`Self::parse_with`].
     pub(super) fn size(&mut self, name: &str) -> Result<Option<u64>> {
-        self.read(name, |value| u64::try_from(human::parse_binary_size(value).ok()?).ok().filter(|size| *size > 0))
+        self.parse_with(name, |value| {
+            u64::try_from(human::parse_binary_size(value).ok()?).ok().filter(|size| *size > 0)
+        })
     }
 
     /// A duration, milliseconds.
     ///
     /// # Errors
-    /// As of [`Self::read`].
+    /// As of [`Self::parse_with`].
     pub(super) fn milliseconds(&mut self, name: &str) -> Result<Option<u64>> {
-        self.read(name, |value| u64::try_from(duration::parse_positive_nanoseconds(value).ok()? / 1_000_000).ok())
+        self.parse_with(name, |value| u64::try_from(duration::parse_positive_nanoseconds(value).ok()? / 1_000_000).ok())
     }
 
     /// A whole number.
     ///
     /// # Errors
-    /// As of [`Self::read`].
+    /// As of [`Self::parse_with`].
     pub(super) fn number(&mut self, name: &str) -> Result<Option<u32>> {
-        self.read(name, |value| value.parse().ok())
+        self.parse_with(name, |value| value.parse().ok())
     }
 
     /// Rejects options that were not consumed.
@@ -116,7 +118,7 @@ impl<'a> Options<'a> {
             None => Ok(()),
             Some((name, _)) => {
                 let words = format!("unknown log opt '{name}' for {} log driver", self.driver);
-                self.refuse(Error::InvalidConfig(words))
+                self.reject(Error::InvalidConfig(words))
             }
         }
     }

@@ -10,14 +10,14 @@ use std::sync::Arc;
 use flate2::read::{GzDecoder, MultiGzDecoder};
 use jiff::Timestamp;
 
-use super::file::stamp;
+use super::file::file_fingerprint;
 
 /// Bytes that are looked at in one go, from the end.
 const BLOCK: u64 = 64 << 10;
 
 /// An open file of a log: rotation cannot take it away any more.
 #[derive(Debug, Clone)]
-pub(super) struct Part {
+pub(super) struct LogSegment {
     file: Arc<File>,
     /// Bytes that were in it when it was opened.
     length: u64,
@@ -27,7 +27,7 @@ pub(super) struct Part {
 
 /// How a line counts in the search for the tail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Look {
+pub(super) enum TailMatch {
     /// It counts.
     Counts,
     /// It does not.
@@ -36,16 +36,16 @@ pub(super) enum Look {
     Ends,
 }
 
-impl Part {
+impl LogSegment {
     /// Opens the file that is at one of these places, if there is one.
     ///
     /// # Errors
     /// It cannot be read.
     pub(super) fn open(plain: &Path, compressed: Option<&Path>) -> io::Result<Option<Self>> {
-        if let Some(file) = existing(plain)? {
+        if let Some(file) = open_if_exists(plain)? {
             return Self::new(file, None).map(Some);
         }
-        let Some(mut file) = compressed.map(existing).transpose()?.flatten() else { return Ok(None) };
+        let Some(mut file) = compressed.map(open_if_exists).transpose()?.flatten() else { return Ok(None) };
         let decoder = GzDecoder::new(&file);
         let comment = decoder.header().and_then(|header| String::from_utf8(header.comment()?.to_vec()).ok());
         file.rewind()?;
@@ -60,14 +60,14 @@ impl Part {
     ///
     /// # Errors
     /// A file cannot be read.
-    pub(super) fn is(&self, other: &Self) -> io::Result<bool> {
+    pub(super) fn is_same_file(&self, other: &Self) -> io::Result<bool> {
         let (own, others) = (self.file.metadata()?, other.file.metadata()?);
         Ok(match (&self.source, &other.source) {
             // The inode of an open file is not reused, and a file that is still written to has no stable fingerprint
             // yet.
             (None, None) => own.ino() == others.ino(),
-            (Some(source), None) => *source == stamp(&others),
-            (None, Some(source)) => *source == stamp(&own),
+            (Some(source), None) => *source == file_fingerprint(&others),
+            (None, Some(source)) => *source == file_fingerprint(&own),
             (Some(one), Some(other)) => one == other,
         })
     }
@@ -83,12 +83,16 @@ impl Part {
     ///
     /// # Errors
     /// The file cannot be read.
-    pub(super) fn start_of_last(&self, left: &mut usize, mut look: impl FnMut(&[u8]) -> Look) -> io::Result<u64> {
-        if self.source.is_some() { self.search(left, &mut look) } else { self.search_back(left, &mut look) }
+    pub(super) fn find_tail_start(
+        &self,
+        left: &mut usize,
+        mut look: impl FnMut(&[u8]) -> TailMatch,
+    ) -> io::Result<u64> {
+        if self.source.is_some() { self.search_forward(left, &mut look) } else { self.search_back(left, &mut look) }
     }
 
     /// From the end, block by block.
-    fn search_back(&self, left: &mut usize, look: &mut dyn FnMut(&[u8]) -> Look) -> io::Result<u64> {
+    fn search_back(&self, left: &mut usize, look: &mut dyn FnMut(&[u8]) -> TailMatch) -> io::Result<u64> {
         let mut position = self.file.metadata()?.len().min(self.length);
         let mut start = position;
         // What is between the position and the first line that was looked at.
@@ -104,12 +108,12 @@ impl Part {
                 let begin = block[..end - 1].iter().rposition(|byte| *byte == b'\n').map(|newline| newline + 1);
                 let Some(begin) = begin.or((position == 0).then_some(0)) else { break };
                 match look(&block[begin..end]) {
-                    Look::Counts => {
+                    TailMatch::Counts => {
                         *left -= 1;
                         start = position + begin as u64;
                     }
-                    Look::Passes => {}
-                    Look::Ends => *left = 0,
+                    TailMatch::Passes => {}
+                    TailMatch::Ends => *left = 0,
                 }
                 end = begin;
             }
@@ -120,15 +124,15 @@ impl Part {
     }
 
     /// From the beginning: there is no other way through a compressed file.
-    fn search(&self, left: &mut usize, look: &mut dyn FnMut(&[u8]) -> Look) -> io::Result<u64> {
+    fn search_forward(&self, left: &mut usize, look: &mut dyn FnMut(&[u8]) -> TailMatch) -> io::Result<u64> {
         let mut lines = BufReader::new(Inflated(MultiGzDecoder::new(&*self.file)));
         let (mut starts, mut position, mut line) = (VecDeque::new(), 0, Vec::new());
         let mut ended = false;
         while *left > 0 && lines.read_until(b'\n', &mut line)? > 0 {
             match look(&line) {
-                Look::Counts => starts.push_back(position),
-                Look::Passes => {}
-                Look::Ends => (starts, ended) = (VecDeque::new(), true),
+                TailMatch::Counts => starts.push_back(position),
+                TailMatch::Passes => {}
+                TailMatch::Ends => (starts, ended) = (VecDeque::new(), true),
             }
             if starts.len() > *left {
                 starts.pop_front();
@@ -145,19 +149,19 @@ impl Part {
     ///
     /// # Errors
     /// The file cannot be read.
-    pub(super) fn read_from(&self, start: u64, follow: bool) -> io::Result<Text> {
+    pub(super) fn read_from(&self, start: u64, follow: bool) -> io::Result<SegmentReader> {
         if self.source.is_some() {
             let mut text = BufReader::new(Inflated(MultiGzDecoder::new(Arc::clone(&self.file))));
             io::copy(&mut (&mut text).take(start), &mut io::sink())?;
-            return Ok(Text::Compressed(Box::new(text)));
+            return Ok(SegmentReader::Compressed(Box::new(text)));
         }
         (&*self.file).seek(SeekFrom::Start(start))?;
         let length = if follow { u64::MAX } else { self.length.saturating_sub(start) };
-        Ok(Text::Plain(BufReader::new(Arc::clone(&self.file)).take(length)))
+        Ok(SegmentReader::Plain(BufReader::new(Arc::clone(&self.file)).take(length)))
     }
 }
 
-fn existing(path: &Path) -> io::Result<Option<File>> {
+fn open_if_exists(path: &Path) -> io::Result<Option<File>> {
     match File::open(path) {
         Ok(file) => Ok(Some(file)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -182,12 +186,12 @@ impl<R: Read> Read for Inflated<R> {
 
 /// The text of a file, read on and on.
 #[derive(Debug)]
-pub(super) enum Text {
+pub(super) enum SegmentReader {
     Plain(Take<BufReader<Arc<File>>>),
     Compressed(Box<BufReader<Inflated<Arc<File>>>>),
 }
 
-impl Text {
+impl SegmentReader {
     /// Adds to `line` until it is whole, or there is no more.
     ///
     /// # Errors
@@ -204,7 +208,7 @@ impl Text {
     ///
     /// # Errors
     /// The file cannot be read.
-    pub(super) fn was_shortened(&mut self, partial: usize) -> io::Result<bool> {
+    pub(super) fn handle_truncation(&mut self, partial: usize) -> io::Result<bool> {
         let Self::Plain(text) = self else { return Ok(false) };
         let text = text.get_mut();
         let (position, length) = (text.stream_position()?, text.get_ref().metadata()?.len());
@@ -230,23 +234,23 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (plain, compressed) = (directory.path().join("a.1"), directory.path().join("a.1.gz"));
         std::fs::write(&plain, text).unwrap();
-        let before = Part::open(&plain, None).unwrap().unwrap();
+        let before = LogSegment::open(&plain, None).unwrap().unwrap();
         if is_compressed {
             compress(&plain).unwrap();
         }
-        let part = Part::open(&plain, Some(&compressed)).unwrap().unwrap();
-        assert!(part.is(&before).unwrap() && before.is(&part).unwrap());
+        let part = LogSegment::open(&plain, Some(&compressed)).unwrap().unwrap();
+        assert!(part.is_same_file(&before).unwrap() && before.is_same_file(&part).unwrap());
         assert_eq!(part.source.is_some(), is_compressed);
         let look = |line: &[u8]| match line {
-            b"end\n" => Look::Ends,
-            line if line.contains(&b'x') => Look::Counts,
-            _ => Look::Passes,
+            b"end\n" => TailMatch::Ends,
+            line if line.contains(&b'x') => TailMatch::Counts,
+            _ => TailMatch::Passes,
         };
-        let start = part.start_of_last(&mut left, look).unwrap();
+        let start = part.find_tail_start(&mut left, look).unwrap();
         (text_from(&part, start), left)
     }
 
-    fn text_from(part: &Part, start: u64) -> String {
+    fn text_from(part: &LogSegment, start: u64) -> String {
         let (mut text, mut read) = (part.read_from(start, false).unwrap(), Vec::new());
         while text.read_line(&mut read).unwrap() > 0 {}
         String::from_utf8(read).unwrap()
@@ -285,8 +289,8 @@ mod tests {
             (&zeros[..], false),
         ] {
             std::fs::write(&compressed, content).unwrap();
-            let part = Part::open(&plain, Some(&compressed)).unwrap().unwrap();
-            let text = text_from(&part, part.start_of_last(&mut 2000, |_| Look::Counts).unwrap());
+            let part = LogSegment::open(&plain, Some(&compressed)).unwrap().unwrap();
+            let text = text_from(&part, part.find_tail_start(&mut 2000, |_| TailMatch::Counts).unwrap());
             assert!(lines.starts_with(&text));
             assert_eq!(text == lines, is_all_there, "{} bytes", content.len());
         }
@@ -296,9 +300,9 @@ mod tests {
     fn what_comes_later_is_for_followers() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "one\ntwo\n").unwrap();
-        let part = Part::open(file.path(), None).unwrap().unwrap();
+        let part = LogSegment::open(file.path(), None).unwrap().unwrap();
         std::fs::write(&file, "one\ntwo\nthree\n").unwrap();
-        let start = part.start_of_last(&mut 1, |_| Look::Counts).unwrap();
+        let start = part.find_tail_start(&mut 1, |_| TailMatch::Counts).unwrap();
         assert_eq!(text_from(&part, start), "two\n");
         let (mut text, mut line) = (part.read_from(start, true).unwrap(), Vec::new());
         while text.read_line(&mut line).unwrap() > 0 {}
@@ -312,8 +316,9 @@ mod tests {
         std::fs::write(&plain, "one").unwrap();
         compress(&plain).unwrap();
         std::fs::write(&plain, "two").unwrap();
-        let [one, two] = [Part::open(&compressed.with_extension("none"), Some(&compressed)), Part::open(&plain, None)];
-        assert!(!one.unwrap().unwrap().is(&two.unwrap().unwrap()).unwrap());
+        let [one, two] =
+            [LogSegment::open(&compressed.with_extension("none"), Some(&compressed)), LogSegment::open(&plain, None)];
+        assert!(!one.unwrap().unwrap().is_same_file(&two.unwrap().unwrap()).unwrap());
     }
 
     proptest! {

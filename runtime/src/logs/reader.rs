@@ -14,9 +14,9 @@ use std::path::PathBuf;
 use jiff::Timestamp;
 
 use super::entry::{self, LogEntry, LogStream};
-use super::file::names;
-use super::part::{Look, Part, Text};
-use super::settings::kept_at;
+use super::file::rotated_paths;
+use super::part::{LogSegment, SegmentReader, TailMatch};
+use super::settings::readable_log_path;
 use crate::error::{Error, Result};
 use crate::follow::{Follow, Read};
 use crate::runtime::Runtime;
@@ -58,9 +58,9 @@ pub struct LogReader {
     /// The next entry: how many are read ahead is up to the caller.
     ready: Option<LogEntry>,
     /// Files that are still to be read, oldest first, and from where.
-    waiting: VecDeque<(Part, u64)>,
+    waiting: VecDeque<(LogSegment, u64)>,
     /// The text that is read, and whose it is.
-    text: Option<(Text, Part)>,
+    text: Option<(SegmentReader, LogSegment)>,
     partial: Vec<u8>,
     watch: Option<Watch>,
     /// The container does not write any more.
@@ -81,7 +81,7 @@ impl Runtime {
             found => found?,
         };
         let paths = self.paths(&record.id);
-        let path = kept_at(&record.config.log, &paths).ok_or(Error::LogNotReadable)?;
+        let path = readable_log_path(&record.config.log, &paths).ok_or(Error::LogNotReadable)?;
         let watch = options.follow.then(|| Watch::for_follower(&paths.directory)).flatten();
         let mut reader = LogReader {
             runtime: self.clone(),
@@ -95,25 +95,29 @@ impl Runtime {
             watch,
             ended: false,
         };
-        reader.open_new()?;
-        reader.keep_tail()?;
+        reader.open_newer_files()?;
+        reader.seek_to_tail()?;
         Ok(reader)
     }
 }
 
 impl LogReader {
-    fn unreadable(&self) -> impl FnOnce(std::io::Error) -> Error + use<> {
+    fn read_error(&self) -> impl FnOnce(std::io::Error) -> Error + use<> {
         Error::file("read", self.path.clone())
     }
 
     /// Opens the files that are younger than the one that is read: rotation can take none of them away any more.
-    fn open_new(&mut self) -> Result<()> {
+    fn open_newer_files(&mut self) -> Result<()> {
         let mut gaps = 0;
         // The youngest first: one that is rotated meanwhile is met again, not missed.
         for index in 0.. {
-            let [plain, compressed] = names(&self.path, index);
-            let found = if index == 0 { Part::open(&self.path, None) } else { Part::open(&plain, Some(&compressed)) };
-            match found.map_err(self.unreadable())? {
+            let [plain, compressed] = rotated_paths(&self.path, index);
+            let found = if index == 0 {
+                LogSegment::open(&self.path, None)
+            } else {
+                LogSegment::open(&plain, Some(&compressed))
+            };
+            match found.map_err(self.read_error())? {
                 Some(part) => {
                     let is_read = self.text.as_ref().is_some_and(|(_, read)| is_same(read, &part));
                     if is_read || self.options.since.is_some_and(|since| part.is_older_than(since)) {
@@ -133,11 +137,13 @@ impl LogReader {
     }
 
     /// Forgets what comes before the lines that are asked for.
-    fn keep_tail(&mut self) -> Result<()> {
+    fn seek_to_tail(&mut self) -> Result<()> {
         let Some(mut left) = self.options.tail else { return Ok(()) };
         let mut kept = VecDeque::new();
         while let Some((part, _)) = self.waiting.pop_back() {
-            let start = part.start_of_last(&mut left, |line| look(&self.options, line)).map_err(self.unreadable())?;
+            let start = part
+                .find_tail_start(&mut left, |line| classify_tail_line(&self.options, line))
+                .map_err(self.read_error())?;
             kept.push_front((part, start));
             if left == 0 {
                 break;
@@ -152,7 +158,7 @@ impl LogReader {
         while self.read_lines()? {
             let Some((part, start)) = self.waiting.pop_front() else { return Ok(()) };
             self.partial.clear();
-            self.text = Some((part.read_from(start, self.options.follow).map_err(self.unreadable())?, part));
+            self.text = Some((part.read_from(start, self.options.follow).map_err(self.read_error())?, part));
         }
         Ok(())
     }
@@ -169,7 +175,7 @@ impl LogReader {
                 continue;
             }
             // A line that was torn is skipped.
-            self.ready = entry::read(&self.partial).filter(|entry| wanted(&self.options, entry));
+            self.ready = entry::read(&self.partial).filter(|entry| matches_filter(&self.options, entry));
             self.partial.clear();
         }
         Ok(false)
@@ -178,20 +184,20 @@ impl LogReader {
     /// Reads what came; goes over to new files when this one was rotated away.
     fn read_more(&mut self) -> Result<()> {
         if let Some((text, _)) = self.text.as_mut()
-            && text.was_shortened(self.partial.len()).map_err(Error::file("read", &self.path))?
+            && text.handle_truncation(self.partial.len()).map_err(Error::file("read", &self.path))?
         {
             self.partial.clear();
         }
         if !self.read_lines()? {
             return Ok(());
         }
-        self.open_new()?;
+        self.open_newer_files()?;
         // First what this one got before it was rotated.
         self.read_present()
     }
 
     /// Whether more may come: the shim says that the container has ended before the log has all of its output.
-    fn is_written(&self) -> bool {
+    fn has_live_writer(&self) -> bool {
         let state = self.runtime.state(&self.id).ok().flatten().unwrap_or_default();
         state.shim.is_some_and(|shim| shim.is_alive())
     }
@@ -221,7 +227,7 @@ impl Follow for LogReader {
                 watch.clear();
             }
             // Asked first: what was written before the end is read after it.
-            let is_written = self.is_written();
+            let is_written = self.has_live_writer();
             self.read_more()?;
             if self.ready.is_some() {
                 continue;
@@ -244,11 +250,11 @@ impl Follow for LogReader {
 }
 
 /// Of a file that cannot be looked at, nothing can be read either.
-fn is_same(one: &Part, other: &Part) -> bool {
-    one.is(other).unwrap_or(true)
+fn is_same(one: &LogSegment, other: &LogSegment) -> bool {
+    one.is_same_file(other).unwrap_or(true)
 }
 
-fn wanted(options: &LogOptions, entry: &LogEntry) -> bool {
+fn matches_filter(options: &LogOptions, entry: &LogEntry) -> bool {
     let stream = match entry.stream {
         LogStream::Stdout => options.stdout,
         LogStream::Stderr => options.stderr,
@@ -259,11 +265,11 @@ fn wanted(options: &LogOptions, entry: &LogEntry) -> bool {
 }
 
 /// Classifies a line for the tail search. Entries are in time order.
-fn look(options: &LogOptions, line: &[u8]) -> Look {
+fn classify_tail_line(options: &LogOptions, line: &[u8]) -> TailMatch {
     match entry::read(line) {
-        Some(entry) if wanted(options, &entry) => Look::Counts,
-        Some(entry) if options.since.is_some_and(|since| entry.time < since) => Look::Ends,
-        _ => Look::Passes,
+        Some(entry) if matches_filter(options, &entry) => TailMatch::Counts,
+        Some(entry) if options.since.is_some_and(|since| entry.time < since) => TailMatch::Ends,
+        _ => TailMatch::Passes,
     }
 }
 
@@ -315,7 +321,7 @@ mod tests {
                 resolved: ResolvedConfig::default(),
                 mounts: Vec::new(),
             };
-            files::store_for_now(&paths.record(), &record).unwrap();
+            files::store_volatile(&paths.record(), &record).unwrap();
             container.is_minded_by(Some(process::own_id()));
             container
         }
@@ -323,7 +329,7 @@ mod tests {
         fn is_minded_by(&self, shim: Option<ProcessId>) {
             let boot_id = skep_common::procfs::boot_id();
             let state = ContainerState { status: Status::Exited, shim, boot_id, ..ContainerState::default() };
-            files::store_for_now(&self.runtime.paths(&self.id).state(), &state).unwrap();
+            files::store_volatile(&self.runtime.paths(&self.id).state(), &state).unwrap();
         }
 
         fn say(&self, text: &str) {

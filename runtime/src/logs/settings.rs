@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::attributes::{self, Subject};
+use super::attributes::{self, ContainerInfo};
 use super::entry::Format;
 use super::options::Options;
 use super::remote::Remote;
@@ -20,11 +20,11 @@ use crate::records::roots::ContainerPaths;
 pub const LOG_DRIVERS: [&str; 6] = ["fluentd", "gelf", "journald", "json-file", "local", "syslog"];
 
 /// Bytes of a file before it is rotated, where nothing else is said.
-const SIZE: u64 = 20 << 20;
+const DEFAULT_MAX_SIZE: u64 = 20 << 20;
 /// Files, where nothing else is said.
-const FILES: u32 = 5;
+const DEFAULT_MAX_FILES: u32 = 5;
 /// Bytes that may wait with `mode=non-blocking`.
-const BUFFER: u64 = 1 << 20;
+const DEFAULT_BUFFER_SIZE: u64 = 1 << 20;
 
 /// Where output goes, and how.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,7 +53,7 @@ pub(crate) struct LogSettings {
 
 /// How files are kept: the part of [`LogSettings`] that [`LogFile`](super::file::LogFile) works by.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Kept {
+pub(crate) struct LogFileSettings {
     pub(crate) path: PathBuf,
     pub(crate) max_size: Option<u64>,
     pub(crate) max_files: u32,
@@ -64,8 +64,8 @@ pub(crate) struct Kept {
 
 impl LogSettings {
     /// How files are kept, if any are.
-    pub(crate) fn kept(&self) -> Option<Kept> {
-        Some(Kept {
+    pub(crate) fn file_settings(&self) -> Option<LogFileSettings> {
+        Some(LogFileSettings {
             path: self.path.clone()?,
             max_size: self.max_size,
             max_files: self.max_files,
@@ -76,13 +76,13 @@ impl LogSettings {
     }
 
     /// Whether a separate process, which may block, has to store or send the log instead of the shim.
-    pub(crate) fn needs_another(&self) -> bool {
+    pub(crate) fn needs_log_process(&self) -> bool {
         self.remote.is_some() || (self.buffer.is_some() && self.path.is_some())
     }
 }
 
 /// Where the log of a container is that can be read; `None` where there is none.
-pub(crate) fn kept_at(config: &LogConfig, paths: &ContainerPaths) -> Option<PathBuf> {
+pub(crate) fn readable_log_path(config: &LogConfig, paths: &ContainerPaths) -> Option<PathBuf> {
     let is_off = || Options::new("", &config.options).flag("cache-disabled").ok().flatten() == Some(true);
     match config.driver.as_str() {
         "none" => None,
@@ -104,7 +104,7 @@ fn plain_log(paths: &ContainerPaths) -> PathBuf {
 /// [`Error::InvalidConfig`].
 pub(crate) fn check(config: &ContainerConfig) -> Result<()> {
     let resolved = ResolvedConfig::default();
-    let subject = Subject {
+    let subject = ContainerInfo {
         id: "",
         name: "",
         image: &config.image,
@@ -116,15 +116,15 @@ pub(crate) fn check(config: &ContainerConfig) -> Result<()> {
         labels: &config.labels,
         host: "",
     };
-    work_out(options(&config.log), subject).map(|_| ())
+    resolve_settings(options(&config.log), subject).map(|_| ())
 }
 
-/// Resolves the log settings of an existing container; `path` comes from [`kept_at`].
+/// Resolves the log settings of an existing container; `path` comes from [`readable_log_path`].
 ///
 /// # Errors
 /// There is no such log driver, or it is not told where to send the log.
-pub(crate) fn settings(config: &LogConfig, path: Option<PathBuf>, subject: Subject<'_>) -> Result<LogSettings> {
-    let settings = work_out(options(config).forgiving(), subject)?;
+pub(crate) fn settings(config: &LogConfig, path: Option<PathBuf>, subject: ContainerInfo<'_>) -> Result<LogSettings> {
+    let settings = resolve_settings(options(config).lenient(), subject)?;
     Ok(LogSettings { path, ..settings })
 }
 
@@ -134,28 +134,28 @@ fn options(config: &LogConfig) -> Options<'_> {
 }
 
 /// Resolves everything but the path.
-fn work_out(mut options: Options<'_>, subject: Subject<'_>) -> Result<LogSettings> {
+fn resolve_settings(mut options: Options<'_>, subject: ContainerInfo<'_>) -> Result<LogSettings> {
     let driver = options.driver;
     if driver == "none" {
         return Ok(LogSettings { max_files: 1, ..LogSettings::default() });
     }
-    let buffer = buffer(&mut options)?;
-    let cache = files(&mut options, "cache-", true)?;
+    let buffer = parse_buffer_options(&mut options)?;
+    let cache = parse_rotation_options(&mut options, "cache-", true)?;
     options.flag("cache-disabled")?;
     let remote = match driver {
         "json-file" | "local" => None,
-        _ => Some(Remote::read(driver, &mut options, subject)?),
+        _ => Some(Remote::from_options(driver, &mut options, subject)?),
     };
     let settings = match driver {
         "json-file" => {
-            let mut attributes = attributes::chosen(&mut options, subject.labels, subject.env)?;
+            let mut attributes = attributes::take_attributes(&mut options, subject.labels, subject.env)?;
             match options.take("tag").map(|tag| subject.tag(tag)).transpose() {
                 Ok(tag) => attributes.extend(tag.map(|tag| ("tag".to_owned(), tag))),
-                Err(error) => options.refuse(error)?,
+                Err(error) => options.reject(error)?,
             }
-            LogSettings { format: Format::Json, attributes, ..files(&mut options, "", false)? }
+            LogSettings { format: Format::Json, attributes, ..parse_rotation_options(&mut options, "", false)? }
         }
-        "local" => files(&mut options, "", true)?,
+        "local" => parse_rotation_options(&mut options, "", true)?,
         _ => cache,
     };
     options.finish()?;
@@ -163,34 +163,34 @@ fn work_out(mut options: Options<'_>, subject: Subject<'_>) -> Result<LogSetting
 }
 
 /// `mode` and `max-buffer-size`.
-fn buffer(options: &mut Options<'_>) -> Result<Option<u64>> {
+fn parse_buffer_options(options: &mut Options<'_>) -> Result<Option<u64>> {
     let mode = options.take("mode").unwrap_or("blocking");
     let size = options.size("max-buffer-size")?;
     let words = match (mode, size) {
-        ("non-blocking", size) => return Ok(Some(size.unwrap_or(BUFFER))),
+        ("non-blocking", size) => return Ok(Some(size.unwrap_or(DEFAULT_BUFFER_SIZE))),
         ("blocking", None) => return Ok(None),
         ("blocking", Some(_)) => "logger: max-buffer-size option is only supported with 'mode=non-blocking'".to_owned(),
         _ => format!("logger: logging mode not supported: {mode}"),
     };
-    options.refuse(Error::InvalidConfig(words)).map(|()| None)
+    options.reject(Error::InvalidConfig(words)).map(|()| None)
 }
 
 /// `max-size`, `max-file` and `compress`, whose names may have something before them.
-fn files(options: &mut Options<'_>, prefix: &str, compresses: bool) -> Result<LogSettings> {
+fn parse_rotation_options(options: &mut Options<'_>, prefix: &str, compresses: bool) -> Result<LogSettings> {
     let name = |name: &str| format!("{prefix}{name}");
-    let is_endless = !compresses && options.says(&name("max-size"), "-1");
+    let is_endless = !compresses && options.take_if_equal(&name("max-size"), "-1");
     let size = if is_endless { None } else { options.size(&name("max-size"))? };
     let is_given = is_endless || size.is_some();
-    let count = options.read(&name("max-file"), |value| value.parse().ok().filter(|count| *count > 0))?;
+    let count = options.parse_with(&name("max-file"), |value| value.parse().ok().filter(|count| *count > 0))?;
     // As in Docker, `json-file` with only `max-size` keeps a single file.
-    let max_files = count.unwrap_or(if is_given && !compresses { 1 } else { FILES });
+    let max_files = count.unwrap_or(if is_given && !compresses { 1 } else { DEFAULT_MAX_FILES });
     let compress = options.flag(&name("compress"))?;
     if compress == Some(true) && (max_files == 1 || is_endless) {
         let words = "compress cannot be true when max-file is less than 2 or max-size is not set";
-        options.refuse(Error::InvalidConfig(words.to_owned()))?;
+        options.reject(Error::InvalidConfig(words.to_owned()))?;
     }
     Ok(LogSettings {
-        max_size: if is_endless { None } else { size.or(Some(SIZE)) },
+        max_size: if is_endless { None } else { size.or(Some(DEFAULT_MAX_SIZE)) },
         max_files,
         compress: compress.unwrap_or(compresses && max_files > 1),
         format: Format::Plain,
@@ -212,7 +212,7 @@ mod tests {
 
     fn read(driver: &str, given: &[(&str, &str)]) -> Result<LogSettings, String> {
         let config = config(driver, given);
-        with_subject(|subject| work_out(options(&config), subject)).map_err(|error| error.to_string())
+        with_subject(|subject| resolve_settings(options(&config), subject)).map_err(|error| error.to_string())
     }
 
     /// Size, files, compressed.
@@ -300,14 +300,14 @@ mod tests {
         let paths = roots.container("x");
         std::fs::create_dir_all(&paths.directory).unwrap();
         for driver in ["local", "syslog"] {
-            assert_eq!(kept_at(&config(driver, &[]), &paths), Some(paths.plain_log()));
+            assert_eq!(readable_log_path(&config(driver, &[]), &paths), Some(paths.plain_log()));
         }
         std::fs::write(paths.log(), "").unwrap();
         for driver in ["json-file", "local", "syslog"] {
-            assert_eq!(kept_at(&config(driver, &[]), &paths), Some(paths.log()));
+            assert_eq!(readable_log_path(&config(driver, &[]), &paths), Some(paths.log()));
         }
         std::fs::write(paths.plain_log(), "").unwrap();
-        assert_eq!(kept_at(&config("local", &[]), &paths), Some(paths.plain_log()));
-        assert_eq!(kept_at(&config("syslog", &[("cache-disabled", "true")]), &paths), None);
+        assert_eq!(readable_log_path(&config("local", &[]), &paths), Some(paths.plain_log()));
+        assert_eq!(readable_log_path(&config("syslog", &[("cache-disabled", "true")]), &paths), None);
     }
 }

@@ -12,13 +12,16 @@ use skep_common::files::{self, FileError, FileLock};
 
 use super::error::{Error, Result};
 use super::record::Record;
-use super::specification::{self, Asked};
-use super::{Containers, LOCK, check_terminal, checked, delivered, end, lock, resctrl, resources, tell_pid};
+use super::specification::{self, BundleOptions};
+use super::{
+    Containers, LOCK, check_terminal, deliver_terminal, kill_and_wait, lock, resctrl, resources, validate_id,
+    write_pid_file,
+};
 use crate::error_chain::DisplayChain;
-use crate::kernel::bundle::start_barrier::Gate;
-use crate::kernel::bundle::{Bundle, Provided, launch};
+use crate::kernel::bundle::start_barrier::StartBarrier;
+use crate::kernel::bundle::{Bundle, LaunchInputs, launch};
 use crate::kernel::cgroup::Paths;
-use crate::kernel::cgroup::systemd::{Holder, Scope};
+use crate::kernel::cgroup::systemd::{Scope, ScopePlaceholder};
 use crate::kernel::process::ProcessId;
 use crate::kernel::{CgroupPath, KernelError, harden, sys};
 
@@ -66,19 +69,19 @@ impl Containers {
     /// # Errors
     /// [`Error::Exists`]; the bundle asks for what cannot be had; a hook fails. Nothing is left then.
     pub fn create(&self, id: &str, options: &CreateOptions) -> Result<Created> {
-        checked(id)?;
-        let more_files = prepare(&self.inherited, options.listening, options.more_files)?;
+        validate_id(id)?;
+        let more_files = prepare_for_fork(&self.inherited, options.listening, options.more_files)?;
         let directory = fs::canonicalize(&options.bundle)
             .map_err(|source| Error::Unreadable { path: options.bundle.clone(), source })?;
         let mut specification = specification::load(&directory)?;
         if let Some(mut process) = specification.process().clone() {
-            tell_listeners(&mut process, options.listening);
+            set_listen_fds_env(&mut process, options.listening);
             specification.set_process(Some(process));
         }
         let mut warnings = Vec::new();
-        let filters = self.filters();
+        let filters = self.filter_cache_dir();
         let scope = options.systemd.then(|| specification::scope(id, &specification)).transpose()?;
-        let asked = Asked {
+        let asked = BundleOptions {
             filters: &filters,
             more_files: &more_files,
             no_pivot: options.no_pivot,
@@ -88,14 +91,14 @@ impl Containers {
         };
         let bundle = specification::resolve(id, &directory, &specification, asked, &mut warnings)?;
         check_terminal(bundle.plan.terminal, options.console_socket.as_deref(), options.attended)?;
-        let (place, _lock) = self.claim(id)?;
-        if let Err(error) = expect_nobody(&bundle.cgroup) {
+        let (place, _lock) = self.create_and_lock_directory(id)?;
+        if let Err(error) = require_empty_cgroup(&bundle.cgroup) {
             files::remove_tree(&place)?;
             return Err(error);
         }
         let mut record = Record::new(id, directory, bundle.rootfs.clone(), bundle.cgroup.clone(), specification);
         record.scope = scope;
-        let made = make(&place, &mut record, &bundle, options, &mut warnings);
+        let made = create_container(&place, &mut record, &bundle, options, &mut warnings);
         if made.is_err()
             && let Err(error) = self.remove(&place, &record)
         {
@@ -105,7 +108,7 @@ impl Containers {
     }
 
     /// A directory for a new container, with its lock held. What a killed predecessor of the same id left is removed.
-    fn claim(&self, id: &str) -> Result<(PathBuf, FileLock)> {
+    fn create_and_lock_directory(&self, id: &str) -> Result<(PathBuf, FileLock)> {
         let place = self.root.join(id);
         files::make_directory(&self.root)?;
         loop {
@@ -120,7 +123,7 @@ impl Containers {
                 Ok(None) => match Record::load(&place)? {
                     // Held by processes that a killed `create` left behind, for as long as a hook runs.
                     Some(left) if left.is_abandoned() => {
-                        end(&left);
+                        kill_and_wait(&left);
                         lock(&place, id)?
                     }
                     _ => return Err(Error::Exists),
@@ -143,17 +146,20 @@ pub fn open_descriptors() -> Vec<RawFd> {
     let entries = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
     let numbers: Vec<RawFd> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     // That of the list itself is closed by now.
-    numbers.into_iter().filter(|number| *number > 2 && fcntl(sys::borrow(*number), FcntlArg::F_GETFD).is_ok()).collect()
+    numbers
+        .into_iter()
+        .filter(|number| *number > 2 && fcntl(sys::borrow_fd(*number), FcntlArg::F_GETFD).is_ok())
+        .collect()
 }
 
 /// Prepares this process to fork into containers. Returns the descriptors to pass to the program: those in `callers`
 /// that are among the requested number above the standard streams.
-pub(super) fn prepare(callers: &[RawFd], listening: u32, more_files: u32) -> Result<Vec<RawFd>> {
+pub(super) fn prepare_for_fork(callers: &[RawFd], listening: u32, more_files: u32) -> Result<Vec<RawFd>> {
     let end = i64::from(listening) + i64::from(more_files) + 3;
     let found: Vec<RawFd> = callers.iter().copied().filter(|number| i64::from(*number) < end).collect();
     for number in &found {
         // Also for this process, if it re-executes itself.
-        sys::dup_onto(sys::borrow(*number), *number)
+        sys::dup_onto(sys::borrow_fd(*number), *number)
             .map_err(Error::system("keep a descriptor that is to be preserved"))?;
     }
     harden::prepare_in_place()?;
@@ -161,7 +167,7 @@ pub(super) fn prepare(callers: &[RawFd], listening: u32, more_files: u32) -> Res
 }
 
 /// Processes already in the bundle's cgroup do not belong to the container, but would be killed with it.
-fn expect_nobody(cgroup: &CgroupPath) -> Result<()> {
+fn require_empty_cgroup(cgroup: &CgroupPath) -> Result<()> {
     match Paths::find(cgroup)?.processes()?.len() {
         0 => Ok(()),
         count => Err(Error::WrongState(format!("container's cgroup is not empty: {count} process(es) found"))),
@@ -169,7 +175,7 @@ fn expect_nobody(cgroup: &CgroupPath) -> Result<()> {
 }
 
 /// Sets the socket activation variables of a process.
-pub(super) fn tell_listeners(process: &mut Process, count: u32) {
+pub(super) fn set_listen_fds_env(process: &mut Process, count: u32) {
     if count > 0 {
         let mut environment = process.env().clone().unwrap_or_default();
         environment.extend([format!("LISTEN_FDS={count}"), "LISTEN_PID=1".to_owned()]);
@@ -178,15 +184,20 @@ pub(super) fn tell_listeners(process: &mut Process, count: u32) {
 }
 
 /// Has systemd make the cgroup, and makes it in the hierarchies that systemd leaves to others.
-fn begin(scope: &Scope, id: &str, cgroups: &Paths, resources: Option<&LinuxResources>) -> Result<Holder> {
-    cgroups.remove_deserted()?;
-    let holder = scope.start(id, resources::properties(cgroups, resources)?)?;
-    cgroups.complete()?;
+fn start_systemd_scope(
+    scope: &Scope,
+    id: &str,
+    cgroups: &Paths,
+    resources: Option<&LinuxResources>,
+) -> Result<ScopePlaceholder> {
+    cgroups.remove_unused()?;
+    let holder = scope.start(id, resources::systemd_properties(cgroups, resources)?)?;
+    cgroups.create_missing()?;
     Ok(holder)
 }
 
 /// Runs the steps of `create` that have to be undone on failure.
-fn make(
+fn create_container(
     place: &Path,
     record: &mut Record,
     bundle: &Bundle,
@@ -198,14 +209,14 @@ fn make(
     let resources = record.specification.linux().as_ref().and_then(|linux| linux.resources().as_ref());
     // Until the first process is in its place.
     let _holder = match &record.scope {
-        Some(scope) => Some(begin(scope, &bundle.id, &cgroups, resources)?),
+        Some(scope) => Some(start_systemd_scope(scope, &bundle.id, &cgroups, resources)?),
         None => {
-            cgroups.make_deserted()?;
+            cgroups.recreate_if_unused()?;
             None
         }
     };
     if let Some(resources) = resources {
-        resources::limit(&cgroups, resources, warnings)?;
+        resources::apply_limits(&cgroups, resources, warnings)?;
     }
     resources::restrict_devices(&cgroups, resources)?;
     if let Some(root) = &bundle.shared_root {
@@ -214,16 +225,16 @@ fn make(
     if let Some(linux) = record.specification.linux() {
         resctrl::join(&bundle.id, linux)?;
     }
-    let gate = Gate::make(place).map_err(Error::system("create the container's start barrier"))?;
-    let mut launched = launch(bundle, gate, Provided::default()).map_err(|error| match error {
+    let gate = StartBarrier::create(place).map_err(Error::system("create the container's start barrier"))?;
+    let mut launched = launch(bundle, gate, LaunchInputs::default()).map_err(|error| match error {
         KernelError::Process(_) => Error::Process(error),
         other => Error::Kernel(other),
     })?;
     let pid = launched.pid;
     record.init = Some(ProcessId { pid, start_time: launched.start_time });
     record.store(place)?;
-    tell_pid(options.pid_file.as_deref(), pid)?;
-    let terminal = delivered(launched.terminal.take(), options.console_socket.as_deref())?;
-    launched.settle().map_err(Error::system("reach the container's first process"))?;
+    write_pid_file(options.pid_file.as_deref(), pid)?;
+    let terminal = deliver_terminal(launched.terminal.take(), options.console_socket.as_deref())?;
+    launched.confirm_created().map_err(Error::system("reach the container's first process"))?;
     Ok((pid, terminal))
 }

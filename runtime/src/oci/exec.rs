@@ -7,14 +7,14 @@ use std::path::PathBuf;
 
 use oci_spec::runtime::{Capability, LinuxCapabilities, LinuxNamespaceType, Process};
 
-use super::create::{prepare, tell_listeners};
+use super::create::{prepare_for_fork, set_listen_fds_env};
 use super::error::{Error, Result};
-use super::program::{self, Around};
+use super::program::{self, ProcessContext};
 use super::record::Status;
-use super::specification::{parse, treat};
-use super::{Containers, check_terminal, delivered, reap, resctrl, signal, tell_pid, told};
-use crate::kernel::cgroup::{Below, Paths};
-use crate::kernel::exec::{Running, enter};
+use super::specification::{parse, set_linux_attributes};
+use super::{Containers, check_terminal, deliver_terminal, hook_state, reap, resctrl, signal, write_pid_file};
+use crate::kernel::cgroup::{Paths, SubCgroup};
+use crate::kernel::exec::{RunningContainer, enter};
 use crate::kernel::{KernelError, Stdio, sys};
 
 /// What is run, and how. By default it is the container's own process with other arguments.
@@ -75,7 +75,7 @@ impl Containers {
     /// # Errors
     /// [`Error::WrongState`]; the program cannot be executed.
     pub fn exec(&self, id: &str, options: &ExecOptions) -> Result<Executed> {
-        let more_files = prepare(&self.inherited, options.listening, options.more_files)?;
+        let more_files = prepare_for_fork(&self.inherited, options.listening, options.more_files)?;
         let (directory, record) = self.find(id)?;
         match record.status(&directory) {
             Status::Stopped => return Err(Error::WrongState("cannot exec in a stopped container".to_owned())),
@@ -89,36 +89,36 @@ impl Containers {
             .init
             .ok_or_else(|| Error::WrongState("cannot exec in a container that is being created".to_owned()))?;
         let mut process = match &options.process {
-            Some(path) => read(path)?,
-            None => derive(record.specification.process().clone().unwrap_or_default(), options)?,
+            Some(path) => read_process_file(path)?,
+            None => derive_process(record.specification.process().clone().unwrap_or_default(), options)?,
         };
-        tell_listeners(&mut process, options.listening);
+        set_listen_fds_env(&mut process, options.listening);
         let linux = record.specification.linux().as_ref();
         let filter = linux.and_then(|linux| linux.seccomp().as_ref());
         let mut warnings = Vec::new();
-        let state = &told(&record, "running", init.pid);
-        let around = Around { filter, filters: &self.filters(), more_files: &more_files, state };
+        let state = &hook_state(&record, "running", init.pid);
+        let around = ProcessContext { filter, filters: &self.filter_cache_dir(), more_files: &more_files, state };
         let mut plan = program::plan(&process, around, &mut warnings)?;
-        plan.treatment.processors = program::processors(&process)?;
+        plan.treatment.processors = program::exec_cpu_masks(&process)?;
         if let [Some(first), ..] = plan.treatment.processors.each_ref().map(|set| set.first()) {
             tracing::debug!("initial CPU affinity: {first:#x}");
         }
         if let Some(linux) = linux {
-            treat(&mut plan.treatment, linux)?;
-            resctrl::follow(id, linux)?;
+            set_linux_attributes(&mut plan.treatment, linux)?;
+            resctrl::join_existing(id, linux)?;
         }
-        let below = options.cgroups.iter().map(|text| Below::parse(text)).collect::<Result<Vec<_>, _>>()?;
+        let below = options.cgroups.iter().map(|text| SubCgroup::parse(text)).collect::<Result<Vec<_>, _>>()?;
         if !below.is_empty() {
             // What is not there is told by its name here.
             Paths::find(&record.cgroup)?.join_handles_below(&below)?;
         }
         check_terminal(plan.terminal, options.console_socket.as_deref(), options.attended)?;
-        let running = Running {
+        let running = RunningContainer {
             id,
             cgroup: &record.cgroup,
             init_pid: init.pid,
             init_start_time: init.start_time,
-            has_own_mounts: record.has_own(LinuxNamespaceType::Mount),
+            has_own_mounts: record.has_own_namespace(LinuxNamespaceType::Mount),
             below: &below,
         };
         let child = enter(running, &plan, stdio(plan.terminal)?).map_err(|error| match error {
@@ -126,8 +126,8 @@ impl Containers {
             other => Error::Kernel(other),
         })?;
         warnings.extend(child.warnings);
-        let told = tell_pid(options.pid_file.as_deref(), child.pid)
-            .and_then(|()| delivered(child.pty_master, options.console_socket.as_deref()));
+        let told = write_pid_file(options.pid_file.as_deref(), child.pid)
+            .and_then(|()| deliver_terminal(child.pty_master, options.console_socket.as_deref()));
         let terminal = told.inspect_err(|_| {
             // The caller would never learn of the process.
             if let Err(error) = signal(child.pid, libc::SIGKILL).and_then(|()| reap(Some(child.pid))) {
@@ -144,18 +144,18 @@ fn stdio(terminal: bool) -> Result<Stdio> {
         return Ok(Stdio::Terminal);
     }
     let copy =
-        |number| sys::borrow(number).try_clone_to_owned().map(Some).map_err(Error::system("copy a standard stream"));
+        |number| sys::borrow_fd(number).try_clone_to_owned().map(Some).map_err(Error::system("copy a standard stream"));
     Ok(Stdio::Fds { stdin: copy(0)?, stdout: copy(1)?, stderr: copy(2)? })
 }
 
-fn read(path: &PathBuf) -> Result<Process> {
+fn read_process_file(path: &PathBuf) -> Result<Process> {
     let failed = |source: io::Error| Error::Unreadable { path: path.clone(), source };
     let text = fs::read(path).map_err(failed)?;
     parse(&text, "/scheduler/flags").map_err(|error| failed(error.into()))
 }
 
 /// The container's process, with what is asked for in place of what it has.
-fn derive(mut process: Process, options: &ExecOptions) -> Result<Process> {
+fn derive_process(mut process: Process, options: &ExecOptions) -> Result<Process> {
     process.set_args(Some(options.arguments.clone()));
     process.set_terminal(Some(options.terminal));
     if let Some(directory) = &options.directory {
@@ -184,19 +184,19 @@ fn derive(mut process: Process, options: &ExecOptions) -> Result<Process> {
             set(&mut process, asked.clone());
         }
     }
-    let mut sets = process.capabilities().clone().unwrap_or_else(none);
-    add(&mut sets, &options.capabilities)?;
+    let mut sets = process.capabilities().clone().unwrap_or_else(empty_capabilities);
+    add_capabilities(&mut sets, &options.capabilities)?;
     process.set_capabilities(Some(sets));
     Ok(process)
 }
 
-fn none() -> LinuxCapabilities {
+fn empty_capabilities() -> LinuxCapabilities {
     let mut sets = LinuxCapabilities::default();
     sets.set_bounding(None).set_effective(None).set_inheritable(None).set_permitted(None).set_ambient(None);
     sets
 }
 
-fn add(sets: &mut LinuxCapabilities, names: &[String]) -> Result<()> {
+fn add_capabilities(sets: &mut LinuxCapabilities, names: &[String]) -> Result<()> {
     for name in names {
         let capability: Capability = serde_json::from_value(name.as_str().into())
             .map_err(|_| Error::Invalid(format!("invalid capability: {name:?}")))?;

@@ -45,7 +45,7 @@ pub use features::features;
 pub use record::Status;
 
 use crate::error_chain::DisplayChain;
-use crate::kernel::bundle::hooks::{self, State as HookState, Surroundings};
+use crate::kernel::bundle::hooks::{self, HookEnvironment, State as HookState};
 use crate::kernel::bundle::start_barrier;
 use crate::kernel::cgroup::Paths;
 use crate::kernel::filesystem::unmount;
@@ -59,7 +59,7 @@ pub const TEMPLATE: &str = include_str!("template.json");
 pub const SPECIFICATION: &str = "1.2.0";
 
 /// How long to wait for another process that is changing the container.
-const PATIENCE: Duration = Duration::from_secs(10);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The containers below one root directory.
 #[derive(Debug, Clone)]
@@ -106,12 +106,12 @@ impl Containers {
         self
     }
 
-    fn filters(&self) -> PathBuf {
+    fn filter_cache_dir(&self) -> PathBuf {
         self.root.join(".filters")
     }
 
     fn find(&self, id: &str) -> Result<(PathBuf, Record)> {
-        let directory = self.root.join(checked(id)?);
+        let directory = self.root.join(validate_id(id)?);
         match Record::load(&directory)? {
             Some(record) => Ok((directory, record)),
             None => Err(Error::NoSuchContainer),
@@ -162,15 +162,16 @@ impl Containers {
             Status::Running => return Err(Error::WrongState("cannot start an already running container".to_owned())),
             other => return Err(Error::WrongState(format!("cannot start a container in the {other} state"))),
         }
-        let said = start_barrier::pass(&directory).map_err(Error::system("start the container's first process"))?;
+        let said = start_barrier::release(&directory).map_err(Error::system("start the container's first process"))?;
         if let Some(error) = said {
             return Err(Error::Process(KernelError::Process(error)));
         }
         let hooks = record.specification.hooks().as_ref().and_then(|hooks| hooks.poststart().as_ref());
         let pid = record.init.map_or(0, |init| init.pid);
-        let run = hooks::run("poststart", hooks, &told(&record, "running", pid), &beside(&record.bundle));
+        let run =
+            hooks::run("poststart", hooks, &hook_state(&record, "running", pid), &hook_environment(&record.bundle));
         run.map_err(|error| {
-            end(&record);
+            kill_and_wait(&record);
             Error::Process(KernelError::Process(error))
         })
     }
@@ -208,7 +209,7 @@ impl Containers {
                 // There is no readable record: these are leftovers of a kill, unless another process holds the lock.
                 let directory = self.root.join(id);
                 if !matches!(FileLock::attempt_existing(&directory.join(LOCK)), Ok(None)) {
-                    clear(&directory)?;
+                    remove_state_directory(&directory)?;
                 }
                 return if force { Ok(()) } else { Err(Error::NoSuchContainer) };
             }
@@ -224,7 +225,7 @@ impl Containers {
             process::signal(record.creator, libc::SIGKILL)
                 .map_err(Error::system("kill the process that is creating the container"))?;
         }
-        end(&record);
+        kill_and_wait(&record);
         let _lock = match lock(&directory, id) {
             Err(Error::NoSuchContainer) => return Ok(()),
             lock => lock?,
@@ -240,7 +241,7 @@ impl Containers {
     fn remove(&self, directory: &Path, record: &Record) -> Result<()> {
         let cgroups = Paths::find(&record.cgroup)?;
         let removed = match record.ends_with_init() {
-            true => cgroups.remove_deserted(),
+            true => cgroups.remove_unused(),
             false => Ok(cgroups.remove()?),
         };
         match (removed, &record.scope) {
@@ -250,14 +251,19 @@ impl Containers {
             (Ok(()), None) => {}
         }
         if let Some(linux) = record.specification.linux()
-            && let Err(error) = resctrl::leave(&record.id, linux)
+            && let Err(error) = resctrl::remove_groups(&record.id, linux)
         {
             tracing::warn!(container.id = record.id, error = %DisplayChain(&error), "cannot remove the container's resctrl group");
         }
-        clear(directory)?;
+        remove_state_directory(directory)?;
         let hooks = record.specification.hooks().as_ref().and_then(|hooks| hooks.poststop().clone());
         for hook in hooks.into_iter().flatten() {
-            let run = hooks::run("poststop", Some(&vec![hook]), &told(record, "stopped", 0), &beside(&record.bundle));
+            let run = hooks::run(
+                "poststop",
+                Some(&vec![hook]),
+                &hook_state(record, "stopped", 0),
+                &hook_environment(&record.bundle),
+            );
             if let Err(error) = run {
                 tracing::warn!(container.id = record.id, "{error}");
             }
@@ -317,7 +323,7 @@ impl Containers {
         if record.status(&directory) == Status::Stopped {
             return Err(Error::WrongState("container not running".to_owned()));
         }
-        resources::lift_swap(&mut resources);
+        resources::unlimit_swap_with_memory(&mut resources);
         let bad = |error: serde_json::Error| Error::Invalid(format!("invalid resources: {error}"));
         let mut linux = record.specification.linux().clone().unwrap_or_default();
         let mut merged = serde_json::to_value(linux.resources()).map_err(bad)?;
@@ -327,9 +333,9 @@ impl Containers {
         let cgroups = Paths::find(&record.cgroup)?;
         resources::check_usage(&cgroups, &merged)?;
         if let Some(scope) = &record.scope {
-            scope.update(&resources::properties(&cgroups, Some(&merged))?)?;
+            scope.update(&resources::systemd_properties(&cgroups, Some(&merged))?)?;
         }
-        resources::limit(&cgroups, &merged, &mut warnings)?;
+        resources::apply_limits(&cgroups, &merged, &mut warnings)?;
         linux.set_resources(Some(merged));
         record.specification.set_linux(Some(linux));
         record.store(&directory)?;
@@ -343,7 +349,7 @@ const SHARED_ROOT: &str = "root";
 
 /// Removes a container's directory. What may be mounted there are the bundle's own files, which stay: the kernel removes no
 /// directory that is a mount point here, and unmounts it by itself where it is one elsewhere.
-fn clear(directory: &Path) -> Result<()> {
+fn remove_state_directory(directory: &Path) -> Result<()> {
     let root = directory.join(SHARED_ROOT);
     if fs::remove_dir(&root).is_err_and(|error| error.kind() == std::io::ErrorKind::ResourceBusy) {
         unmount(&root)?;
@@ -353,7 +359,7 @@ fn clear(directory: &Path) -> Result<()> {
 }
 
 /// An id that is also the name of a directory.
-fn checked(id: &str) -> Result<&str> {
+fn validate_id(id: &str) -> Result<&str> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_+-.".contains(&byte);
     match !id.is_empty() && !id.starts_with('.') && id.bytes().all(is_allowed) {
         true => Ok(id),
@@ -362,7 +368,7 @@ fn checked(id: &str) -> Result<&str> {
 }
 
 fn lock(directory: &Path, id: &str) -> Result<FileLock> {
-    match FileLock::existing_within(&directory.join(LOCK), PATIENCE) {
+    match FileLock::existing_within(&directory.join(LOCK), BUSY_TIMEOUT) {
         Ok(Some(lock)) => Ok(lock),
         Ok(None) => Err(Error::Busy(id.to_owned())),
         Err(error) if error.is_not_found() => Err(Error::NoSuchContainer),
@@ -386,7 +392,7 @@ fn state_of(directory: &Path, record: Record) -> State {
     }
 }
 
-fn told<'a>(record: &'a Record, status: &'a str, pid: i32) -> HookState<'a> {
+fn hook_state<'a>(record: &'a Record, status: &'a str, pid: i32) -> HookState<'a> {
     HookState {
         oci_version: record.specification.version(),
         id: &record.id,
@@ -398,8 +404,8 @@ fn told<'a>(record: &'a Record, status: &'a str, pid: i32) -> HookState<'a> {
 }
 
 /// In the bundle, as long as it is there.
-fn beside(bundle: &Path) -> Surroundings {
-    Surroundings { directory: Some(bundle.to_owned()).filter(|bundle| bundle.is_dir()), environment: None }
+fn hook_environment(bundle: &Path) -> HookEnvironment {
+    HookEnvironment { directory: Some(bundle.to_owned()).filter(|bundle| bundle.is_dir()), environment: None }
 }
 
 fn thaw(record: &Record) {
@@ -410,9 +416,9 @@ fn thaw(record: &Record) {
 
 /// Kills the first process and waits until it is gone, along with the rest of its PID namespace. For a container that
 /// was never ready, kills every process in its cgroups.
-fn end(record: &Record) {
+fn kill_and_wait(record: &Record) {
     let processes = || Paths::find(&record.cgroup).and_then(|cgroups| cgroups.processes()).unwrap_or_default();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + BUSY_TIMEOUT;
     while Instant::now() < deadline {
         let left = match record.init {
             Some(init) => {
@@ -438,7 +444,7 @@ fn end(record: &Record) {
 }
 
 /// Writes the number of a process where the caller wants it.
-fn tell_pid(path: Option<&Path>, pid: i32) -> Result<()> {
+fn write_pid_file(path: Option<&Path>, pid: i32) -> Result<()> {
     match path {
         Some(path) => Ok(files::replace(path, pid.to_string().as_bytes(), 0o644, Durability::Volatile)?),
         None => Ok(()),
@@ -459,7 +465,7 @@ fn check_terminal(wanted: bool, socket: Option<&Path>, is_attended: bool) -> Res
 }
 
 /// Returns the terminal's master or, if there is a console socket, sends it there with the name that receivers expect.
-fn delivered(terminal: Option<OwnedFd>, socket: Option<&Path>) -> Result<Option<OwnedFd>> {
+fn deliver_terminal(terminal: Option<OwnedFd>, socket: Option<&Path>) -> Result<Option<OwnedFd>> {
     let (Some(master), Some(path)) = (&terminal, socket) else { return Ok(terminal) };
     let send = || status::send(UnixStream::connect(path)?.as_fd(), b"/dev/ptmx", Some(master.as_fd()));
     send().map_err(Error::system("send the terminal to the console socket"))?;
@@ -493,10 +499,10 @@ mod tests {
     #[test]
     fn an_id_names_a_directory_below_the_root() {
         for good in ["a", "0a-b_c+d.e", "libpod-5"] {
-            assert!(checked(good).is_ok(), "{good}");
+            assert!(validate_id(good).is_ok(), "{good}");
         }
         for bad in ["", ".", "..", ".filters", "a/b", "a b", "ä"] {
-            assert!(checked(bad).is_err(), "{bad}");
+            assert!(validate_id(bad).is_err(), "{bad}");
         }
     }
 }

@@ -15,15 +15,15 @@ use super::SPECIFICATION;
 use super::error::{Error, Result};
 use crate::kernel::bundle::hooks::State;
 use crate::kernel::capabilities::{self, Grant, Sets};
-use crate::kernel::lsm::{By, Confinement};
-use crate::kernel::pre_exec::{Plan, Treatment};
+use crate::kernel::lsm::{Confinement, SecurityLabel};
+use crate::kernel::pre_exec::{Plan, ProcessAttributes};
 use crate::kernel::seccomp::{self, Agent};
-use crate::kernel::sys::schedule::{PROCESSOR_WORDS, Scheduling};
+use crate::kernel::sys::schedule::{CPU_MASK_WORDS, Scheduling};
 use crate::kernel::{Process, Seccomp, Ulimit, User, apparmor};
 
 /// What does not come from the process itself.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Around<'a> {
+pub(super) struct ProcessContext<'a> {
     /// The container's system call filter.
     pub(super) filter: Option<&'a LinuxSeccomp>,
     /// Where compiled filters are kept.
@@ -35,28 +35,28 @@ pub(super) struct Around<'a> {
 }
 
 /// Checks and converts; what this host cannot give is told by `warnings`.
-pub(super) fn plan(wanted: &Wanted, around: Around<'_>, warnings: &mut Vec<String>) -> Result<Plan> {
-    let process = process(wanted)?;
-    let filter = around.filter.map(|filter| compile(filter, around.filters)).transpose()?.flatten();
+pub(super) fn plan(wanted: &Wanted, around: ProcessContext<'_>, warnings: &mut Vec<String>) -> Result<Plan> {
+    let process = convert_process(wanted)?;
+    let filter = around.filter.map(|filter| compile_seccomp(filter, around.filters)).transpose()?.flatten();
     let mut plan = Plan::new(&process, false, filter, confinement(wanted)?, warnings)?;
     // The caller is a daemon, whose settings all its containers inherit alike.
     plan.forgets_starter = false;
-    plan.capabilities = Grant::Sets(sets(wanted, warnings)?);
+    plan.capabilities = Grant::Sets(capability_sets(wanted, warnings)?);
     plan.agent = around.filter.map(|filter| agent(filter, around.state)).transpose()?.flatten();
     plan.filter_flags = around.filter.map_or(0, |filter| filter_flags(filter, plan.agent.is_some()));
     plan.more_files = around.more_files.to_vec();
-    plan.treatment = treatment(wanted)?;
+    plan.treatment = process_attributes(wanted)?;
     Ok(plan)
 }
 
-fn process(wanted: &Wanted) -> Result<Process> {
+fn convert_process(wanted: &Wanted) -> Result<Process> {
     let args = wanted.args().clone().unwrap_or_default();
     if args.is_empty() {
         return Err(Error::Invalid("args must not be empty".to_owned()));
     }
     let limits = wanted.rlimits().as_deref().unwrap_or_default();
     let mut kinds = HashSet::new();
-    if let Some(twice) = limits.iter().map(|limit| word(limit.typ())).find(|kind| !kinds.insert(kind.clone())) {
+    if let Some(twice) = limits.iter().map(|limit| spec_name(limit.typ())).find(|kind| !kinds.insert(kind.clone())) {
         return Err(Error::Invalid(format!("duplicate rlimit {twice}")));
     }
     let user = wanted.user();
@@ -66,21 +66,21 @@ fn process(wanted: &Wanted) -> Result<Process> {
         .and_then(|size| Some((u16::try_from(size.height()).ok()?, u16::try_from(size.width()).ok()?)));
     Ok(Process {
         args,
-        env: last_of_each(wanted.env().as_deref().unwrap_or_default()),
+        env: dedup_env(wanted.env().as_deref().unwrap_or_default()),
         cwd: wanted.cwd().display().to_string(),
         user: User { spec: format!("{}:{}", user.uid(), user.gid()), additional_groups: more_groups.collect() },
         capabilities: Vec::new(),
         no_new_privileges: wanted.no_new_privileges().unwrap_or(false),
         terminal: wanted.terminal().unwrap_or(false),
         terminal_size: size.filter(|size| *size != (0, 0)),
-        rlimits: limits.iter().map(limit).collect(),
+        rlimits: limits.iter().map(to_ulimit).collect(),
         oom_score_adj: wanted.oom_score_adj(),
         umask: user.umask(),
     })
 }
 
 /// Of variables with the same name the last one counts; programs would take the first.
-fn last_of_each(variables: &[String]) -> Vec<String> {
+fn dedup_env(variables: &[String]) -> Vec<String> {
     let name = |variable: &'_ str| variable.split('=').next().unwrap_or_default().to_owned();
     let mut names = HashSet::new();
     let mut kept: Vec<String> =
@@ -89,13 +89,13 @@ fn last_of_each(variables: &[String]) -> Vec<String> {
     kept
 }
 
-fn limit(wanted: &PosixRlimit) -> Ulimit {
-    let name = word(wanted.typ()).trim_start_matches("RLIMIT_").to_ascii_lowercase();
+fn to_ulimit(wanted: &PosixRlimit) -> Ulimit {
+    let name = spec_name(wanted.typ()).trim_start_matches("RLIMIT_").to_ascii_lowercase();
     Ulimit { name, soft: wanted.soft(), hard: wanted.hard() }
 }
 
 /// The name of an enum value as written in the specification.
-fn word(value: impl serde::Serialize) -> String {
+fn spec_name(value: impl serde::Serialize) -> String {
     match serde_json::to_value(value) {
         Ok(Value::String(text)) => text,
         _ => String::new(),
@@ -103,10 +103,10 @@ fn word(value: impl serde::Serialize) -> String {
 }
 
 /// If the specification lists no capabilities, the process has none.
-fn sets(wanted: &Wanted, warnings: &mut Vec<String>) -> Result<Sets> {
+fn capability_sets(wanted: &Wanted, warnings: &mut Vec<String>) -> Result<Sets> {
     let Some(wanted) = wanted.capabilities() else { return Ok(Sets::default()) };
     let mut set = |names: &Option<Capabilities>| {
-        let names: Vec<String> = names.iter().flatten().map(word).collect();
+        let names: Vec<String> = names.iter().flatten().map(spec_name).collect();
         capabilities::available(&names, false, warnings)
     };
     Ok(Sets {
@@ -118,7 +118,10 @@ fn sets(wanted: &Wanted, warnings: &mut Vec<String>) -> Result<Sets> {
     })
 }
 
-fn compile(filter: &LinuxSeccomp, directory: &Path) -> Result<Option<Vec<crate::kernel::sys::FilterInstruction>>> {
+fn compile_seccomp(
+    filter: &LinuxSeccomp,
+    directory: &Path,
+) -> Result<Option<Vec<crate::kernel::sys::FilterInstruction>>> {
     let profile = serde_json::to_value(filter).map_err(|error| Error::Invalid(format!("linux.seccomp: {error}")))?;
     Ok(seccomp::filter_for_agent(&Seccomp::Profile(profile), &[], directory)?)
 }
@@ -177,15 +180,15 @@ fn confinement(wanted: &Wanted) -> Result<Option<Confinement>> {
         (_, Some(label)) if !has_selinux() => {
             return Err(Error::NotSupported(format!("the SELinux label {label:?} on a host without SELinux")));
         }
-        (Some(profile), _) => By::AppArmor(profile),
-        (None, Some(label)) => By::Selinux(label),
+        (Some(profile), _) => SecurityLabel::AppArmor(profile),
+        (None, Some(label)) => SecurityLabel::Selinux(label),
         (None, None) => return Ok(None),
     };
-    Ok(Some(Confinement::by(by)?))
+    Ok(Some(Confinement::with_label(by)?))
 }
 
-fn treatment(wanted: &Wanted) -> Result<Treatment> {
-    Ok(Treatment {
+fn process_attributes(wanted: &Wanted) -> Result<ProcessAttributes> {
+    Ok(ProcessAttributes {
         scheduling: wanted.scheduler().as_ref().map(scheduling).transpose()?,
         io_priority: wanted.io_priority().as_ref().map(io_priority).transpose()?,
         personality: None,
@@ -195,14 +198,14 @@ fn treatment(wanted: &Wanted) -> Result<Treatment> {
 }
 
 /// The CPU affinity of an exec process; it does not apply to the container's first process.
-pub(super) fn processors(wanted: &Wanted) -> Result<[Vec<u64>; 2]> {
+pub(super) fn exec_cpu_masks(wanted: &Wanted) -> Result<[Vec<u64>; 2]> {
     let Some(affinity) = wanted.exec_cpu_affinity() else { return Ok(Default::default()) };
-    let set = |list| bits(list, PROCESSOR_WORDS, "execCPUAffinity");
+    let set = |list| parse_bitmask(list, CPU_MASK_WORDS, "execCPUAffinity");
     Ok([set(affinity.initial())?, set(affinity.cpu_affinity_final())?])
 }
 
 /// A bit for each processor or memory node of a list; nothing for none. `name` is what the specification calls the list.
-pub(super) fn bits(list: &Option<String>, words: usize, name: &str) -> Result<Vec<u64>> {
+pub(super) fn parse_bitmask(list: &Option<String>, words: usize, name: &str) -> Result<Vec<u64>> {
     let Some(list) = list.as_ref().filter(|list| !list.trim().is_empty()) else { return Ok(Vec::new()) };
     let invalid = || Error::Invalid(format!("invalid {name} {list:?}"));
     let mut bits = vec![0; words];
@@ -263,7 +266,7 @@ mod tests {
 
     #[test]
     fn processors_are_bits() {
-        let bits = |list: &str| bits(&Some(list.to_owned()), PROCESSOR_WORDS, "execCPUAffinity");
+        let bits = |list: &str| parse_bitmask(&Some(list.to_owned()), CPU_MASK_WORDS, "execCPUAffinity");
         assert_eq!(bits("0-2,65").unwrap()[..3], [7, 2, 0]);
         assert!(bits("").unwrap().is_empty());
         assert!(bits("3-1").unwrap_err().to_string().contains("3-1"));

@@ -2,7 +2,7 @@
 //!
 //! | ROOT/ID/ | |
 //! |---|---|
-//! | `lock` | held by whoever changes the container |
+//! | `lock` | held by the process that changes the container |
 //! | `state.json` | [`Record`]: written before anything is made, and again once the first process is there |
 //! | `start`, `outcome` | the gate at which the first process waits (`kernel/bundle/gate.rs`) |
 //! | `root/` | its root file system, where that is mounted in a namespace that others are in |
@@ -112,11 +112,11 @@ impl Record {
 
     /// Whether its processes ended with the first one: they have process IDs of their own then.
     pub(super) fn ends_with_init(&self) -> bool {
-        self.init.is_some() && self.has_own(LinuxNamespaceType::Pid)
+        self.init.is_some() && self.has_own_namespace(LinuxNamespaceType::Pid)
     }
 
     /// Whether a namespace was made for it.
-    pub(super) fn has_own(&self, kind: LinuxNamespaceType) -> bool {
+    pub(super) fn has_own_namespace(&self, kind: LinuxNamespaceType) -> bool {
         let namespaces = self.specification.linux().as_ref().and_then(|linux| linux.namespaces().as_ref());
         let is_new = |space: &LinuxNamespace| space.path().as_ref().is_none_or(|path| path.as_os_str().is_empty());
         namespaces.into_iter().flatten().any(|space| space.typ() == kind && is_new(space))
@@ -129,7 +129,7 @@ impl Record {
             None => Status::Creating,
             Some(init) if !init.is_alive() => Status::Stopped,
             Some(_) if Paths::find(&self.cgroup).is_ok_and(|cgroups| cgroups.is_frozen()) => Status::Paused,
-            Some(_) if start_barrier::is_shut(directory) => Status::Created,
+            Some(_) if start_barrier::is_waiting(directory) => Status::Created,
             Some(_) => Status::Running,
         }
     }

@@ -28,7 +28,7 @@ struct Group {
 /// # Errors
 /// The kernel has no such thing, or the group is there and has other shares.
 pub(super) fn join(id: &str, linux: &Linux) -> Result<()> {
-    match group(id, linux)? {
+    match requested_group(id, linux)? {
         Some(group) => group.join(),
         None => Ok(()),
     }
@@ -38,45 +38,45 @@ pub(super) fn join(id: &str, linux: &Linux) -> Result<()> {
 ///
 /// # Errors
 /// The group does not take it.
-pub(super) fn follow(id: &str, linux: &Linux) -> Result<()> {
-    match group(id, linux)?.filter(|group| group.path.exists()) {
-        Some(group) => group.enter(),
+pub(super) fn join_existing(id: &str, linux: &Linux) -> Result<()> {
+    match requested_group(id, linux)?.filter(|group| group.path.exists()) {
+        Some(group) => group.add_current_process(),
         None => Ok(()),
     }
 }
 
 /// Removes the groups created for a container that has no processes left.
-pub(super) fn leave(id: &str, linux: &Linux) -> Result<()> {
+pub(super) fn remove_groups(id: &str, linux: &Linux) -> Result<()> {
     // Where it cannot be told what was asked for, nothing was made either.
-    let Ok(Some(group)) = group(id, linux) else { return Ok(()) };
+    let Ok(Some(group)) = requested_group(id, linux) else { return Ok(()) };
     let made = group.counter.iter().chain((!group.is_named).then_some(&group.path));
     for path in made {
         match fs::remove_dir(path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(failed("remove", path)(error)),
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(file_error("remove", path)(error)),
             _ => {}
         }
     }
     Ok(())
 }
 
-fn group(id: &str, linux: &Linux) -> Result<Option<Group>> {
+fn requested_group(id: &str, linux: &Linux) -> Result<Option<Group>> {
     let Some(wanted) = linux.intel_rdt().as_ref().filter(|wanted| **wanted != LinuxIntelRdt::default()) else {
         return Ok(None);
     };
-    let table = fs::read_to_string("/proc/self/mountinfo").map_err(failed("read", "/proc/self/mountinfo"))?;
+    let table = fs::read_to_string("/proc/self/mountinfo").map_err(file_error("read", "/proc/self/mountinfo"))?;
     let mounted = table.lines().find(|line| line.contains(" - resctrl ")).and_then(|line| line.split(' ').nth(4));
     let Some(root) = mounted else {
         return Err(Error::NotSupported("linux.intelRdt on a host without a mounted resctrl file system".to_owned()));
     };
-    Group::of(id, wanted, Path::new(&unescape(root))).map(Some)
+    Group::from_spec(id, wanted, Path::new(&unescape(root))).map(Some)
 }
 
-fn failed(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Error {
+fn file_error(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Error {
     move |error| FileError::context(action, path)(error).into()
 }
 
 impl Group {
-    fn of(id: &str, wanted: &LinuxIntelRdt, root: &Path) -> Result<Self> {
+    fn from_spec(id: &str, wanted: &LinuxIntelRdt, root: &Path) -> Result<Self> {
         let named = wanted.clos_id().as_deref().filter(|name| !name.is_empty());
         if let Some(name) = named.filter(|name| name.contains('/') || name.starts_with('.')) {
             return Err(Error::Invalid(format!("invalid linux.intelRdt.closID {name:?}")));
@@ -94,37 +94,37 @@ impl Group {
 
     fn join(&self) -> Result<()> {
         // One that is named without shares has to have some already.
-        if (!self.is_named || !self.shares.is_empty()) && make(&self.path)? {
+        if (!self.is_named || !self.shares.is_empty()) && create_if_missing(&self.path)? {
             let schemata = self.path.join("schemata");
             let written = self.shares.iter().try_for_each(|line| fs::write(&schemata, format!("{line}\n")));
             if let Err(error) = written {
                 fs::remove_dir(&self.path).ok();
-                return Err(failed("write", schemata)(error));
+                return Err(file_error("write", schemata)(error));
             }
         } else {
-            self.check_shares()?;
+            self.check_schemata()?;
         }
         if let Some(counter) = &self.counter {
-            make(counter)?;
+            create_if_missing(counter)?;
         }
-        self.enter()
+        self.add_current_process()
     }
 
-    fn enter(&self) -> Result<()> {
+    fn add_current_process(&self) -> Result<()> {
         for directory in [Some(&self.path), self.counter.as_ref()].into_iter().flatten() {
             let tasks = directory.join("tasks");
             // 0 means the writing process.
-            fs::write(&tasks, "0\n").map_err(failed("write", tasks))?;
+            fs::write(&tasks, "0\n").map_err(file_error("write", tasks))?;
         }
         Ok(())
     }
 
     /// Others rely on the shares of a group that is there.
-    fn check_shares(&self) -> Result<()> {
+    fn check_schemata(&self) -> Result<()> {
         let schemata = self.path.join("schemata");
-        let text = fs::read_to_string(&schemata).map_err(failed("read", schemata))?;
-        let present: Vec<_> = text.lines().flat_map(shares_of).collect();
-        match self.shares.iter().find(|line| shares_of(line).iter().any(|share| !present.contains(share))) {
+        let text = fs::read_to_string(&schemata).map_err(file_error("read", schemata))?;
+        let present: Vec<_> = text.lines().flat_map(parse_schemata_line).collect();
+        match self.shares.iter().find(|line| parse_schemata_line(line).iter().any(|share| !present.contains(share))) {
             Some(other) => {
                 Err(Error::Invalid(format!("the schemata of {} do not match {other:?}", self.path.display())))
             }
@@ -134,16 +134,16 @@ impl Group {
 }
 
 /// Whether the directory was not there yet.
-fn make(path: &Path) -> Result<bool> {
+fn create_if_missing(path: &Path) -> Result<bool> {
     match fs::create_dir(path) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
-        Err(error) => Err(failed("create", path)(error)),
+        Err(error) => Err(file_error("create", path)(error)),
     }
 }
 
 /// Parses a schemata line into (resource, domain, value), without the kernel's padding of spaces and zeros.
-fn shares_of(line: &str) -> Vec<(&str, &str, &str)> {
+fn parse_schemata_line(line: &str) -> Vec<(&str, &str, &str)> {
     let Some((kind, shares)) = line.split_once(':') else { return Vec::new() };
     let shares = shares.split(';').filter_map(|share| share.split_once('='));
     shares.map(|(place, value)| (kind.trim(), place.trim(), value.trim().trim_start_matches('0'))).collect()
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     fn join(root: &Path, wanted: Value) -> Result<()> {
-        Group::of("box", &serde_json::from_value(wanted).unwrap(), root)?.join()
+        Group::from_spec("box", &serde_json::from_value(wanted).unwrap(), root)?.join()
     }
 
     #[test]
@@ -179,7 +179,7 @@ mod tests {
         // Other programs follow the first one, whatever the shares are by then.
         fs::write(root.join("fast/tasks"), "").unwrap();
         let changed = serde_json::from_value(json!({ "closID": "fast", "memBwSchema": "MB:0=50" })).unwrap();
-        Group::of("box", &changed, root).unwrap().enter().unwrap();
+        Group::from_spec("box", &changed, root).unwrap().add_current_process().unwrap();
         assert_eq!(fs::read_to_string(root.join("fast/tasks")).unwrap(), "0\n");
     }
 

@@ -43,7 +43,7 @@ const IDLE: &str = "idle scheduling";
 
 /// Everything that is asked for.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Wanted {
+struct RequestedLimits {
     limits: CgroupLimits,
     /// Device (`8:0`), what, and how much.
     block: Vec<(String, BlockLimitKind, u64)>,
@@ -51,8 +51,8 @@ struct Wanted {
 }
 
 /// Sets the limits.
-pub(super) fn limit(cgroups: &Paths, resources: &LinuxResources, warnings: &mut Vec<String>) -> Result<()> {
-    let wanted = read(resources, warnings)?;
+pub(super) fn apply_limits(cgroups: &Paths, resources: &LinuxResources, warnings: &mut Vec<String>) -> Result<()> {
+    let wanted = convert_resources(resources, warnings)?;
     // An idle cgroup has no CPU shares, so `cpu.idle` is written before them.
     let (idle, others): (Vec<&Setting>, Vec<&Setting>) =
         wanted.settings.iter().partition(|setting| setting.name == IDLE);
@@ -92,11 +92,15 @@ fn all_device_rules(resources: Option<&LinuxResources>) -> Result<Vec<Rule>> {
 }
 
 /// The same limits as systemd unit properties: when systemd manages the cgroups, it reapplies them on reload.
-pub(super) fn properties(cgroups: &Paths, resources: Option<&LinuxResources>) -> Result<Vec<Property>> {
+pub(super) fn systemd_properties(cgroups: &Paths, resources: Option<&LinuxResources>) -> Result<Vec<Property>> {
     // Warnings are reported when the limits are applied.
-    let limits = resources.map(|resources| read(resources, &mut Vec::new())).transpose()?.unwrap_or_default().limits;
-    let mut properties = systemd::of_limits(cgroups.version(), &limits);
-    properties.extend(systemd::of_devices(cgroups.version(), &all_device_rules(resources)?));
+    let limits = resources
+        .map(|resources| convert_resources(resources, &mut Vec::new()))
+        .transpose()?
+        .unwrap_or_default()
+        .limits;
+    let mut properties = systemd::limit_properties(cgroups.version(), &limits);
+    properties.extend(systemd::device_properties(cgroups.version(), &all_device_rules(resources)?));
     Ok(properties)
 }
 
@@ -119,8 +123,8 @@ fn device_rules(wanted: &LinuxDeviceCgroup) -> Result<Vec<Rule>> {
 }
 
 /// Converts the requested resources. Zero means unset, as in runc.
-fn read(resources: &LinuxResources, warnings: &mut Vec<String>) -> Result<Wanted> {
-    let mut wanted = Wanted::default();
+fn convert_resources(resources: &LinuxResources, warnings: &mut Vec<String>) -> Result<RequestedLimits> {
+    let mut wanted = RequestedLimits::default();
     if let Some(memory) = resources.memory() {
         read_memory(memory, &mut wanted, warnings);
     }
@@ -158,7 +162,7 @@ fn read(resources: &LinuxResources, warnings: &mut Vec<String>) -> Result<Wanted
     Ok(wanted)
 }
 
-fn read_memory(memory: &LinuxMemory, wanted: &mut Wanted, warnings: &mut Vec<String>) {
+fn read_memory(memory: &LinuxMemory, wanted: &mut RequestedLimits, warnings: &mut Vec<String>) {
     let given = |value: Option<i64>| value.filter(|value| *value != 0);
     let limits = &mut wanted.limits;
     limits.memory = given(memory.limit());
@@ -176,7 +180,7 @@ fn read_memory(memory: &LinuxMemory, wanted: &mut Wanted, warnings: &mut Vec<Str
     }
 }
 
-fn read_cpu(cpu: &LinuxCpu, wanted: &mut Wanted) {
+fn read_cpu(cpu: &LinuxCpu, wanted: &mut RequestedLimits) {
     let limits = &mut wanted.limits;
     limits.cpu_shares = cpu.shares().filter(|shares| *shares != 0 && cpu.idle() != Some(1));
     limits.cpu_quota = cpu.quota().filter(|quota| *quota != 0);
@@ -192,7 +196,7 @@ fn read_cpu(cpu: &LinuxCpu, wanted: &mut Wanted) {
     wanted.settings.extend(given.map(|(files, value, name)| Setting::new("cpu", files, value, name)));
 }
 
-fn read_block(block: &LinuxBlockIo, wanted: &mut Wanted) -> Result<()> {
+fn read_block(block: &LinuxBlockIo, wanted: &mut RequestedLimits) -> Result<()> {
     let leaf = || Err(Error::NotSupported("linux.resources.blockIO.leafWeight".to_owned()));
     if block.leaf_weight().is_some_and(|weight| weight != 0) {
         return leaf();
@@ -217,7 +221,7 @@ fn read_block(block: &LinuxBlockIo, wanted: &mut Wanted) -> Result<()> {
     Ok(())
 }
 
-fn read_network(network: &LinuxNetwork, wanted: &mut Wanted) {
+fn read_network(network: &LinuxNetwork, wanted: &mut RequestedLimits) {
     let name = "linux.resources.network";
     let class = network.class_id().filter(|class| *class != 0);
     wanted.settings.extend(class.map(|class| Setting::new("net_cls", ["net_cls.classid", ""], class, name)));
@@ -228,7 +232,7 @@ fn read_network(network: &LinuxNetwork, wanted: &mut Wanted) {
 }
 
 /// Removing the memory limit also removes the memory plus swap limit, which cannot be lower.
-pub(super) fn lift_swap(news: &mut Value) {
+pub(super) fn unlimit_swap_with_memory(news: &mut Value) {
     let memory = &mut news["memory"];
     if memory["limit"].as_i64() == Some(-1) && memory["swap"].as_i64().unwrap_or(0) == 0 {
         memory["swap"] = Value::from(-1);
@@ -266,8 +270,8 @@ mod tests {
 
     use super::*;
 
-    fn parsed(text: Value) -> Result<Wanted> {
-        read(&serde_json::from_value(text).unwrap(), &mut Vec::new())
+    fn parsed(text: Value) -> Result<RequestedLimits> {
+        convert_resources(&serde_json::from_value(text).unwrap(), &mut Vec::new())
     }
 
     #[test]

@@ -18,16 +18,16 @@ use serde_json::Value;
 
 use super::SHARED_ROOT;
 use super::error::{Error, Result};
-use super::program::{self, Around, bits};
+use super::program::{self, ProcessContext, parse_bitmask};
 use crate::kernel::CgroupPath;
 use crate::kernel::bundle::devices::Node;
 use crate::kernel::bundle::hooks::State;
 use crate::kernel::bundle::options::{self, Options};
 use crate::kernel::bundle::users::{IdMaps, Ids, Range};
-use crate::kernel::bundle::{Bundle, CLONE_NEWTIME, Mount, Namespace, What};
+use crate::kernel::bundle::{Bundle, CLONE_NEWTIME, Mount, MountSourceKind, Namespace};
 use crate::kernel::cgroup::systemd::Scope;
-use crate::kernel::pre_exec::Treatment;
-use crate::kernel::spec::check_parameter;
+use crate::kernel::pre_exec::ProcessAttributes;
+use crate::kernel::spec::validate_sysctl_namespace;
 use crate::kernel::sys::schedule::MemoryPolicy;
 
 /// The execution domain of 32-bit programs, as of personality(2).
@@ -76,7 +76,7 @@ pub(super) fn parse<T: DeserializeOwned>(text: &[u8], flags: &str) -> serde_json
 
 /// Options of `create` that are not part of the bundle.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Asked<'a> {
+pub(super) struct BundleOptions<'a> {
     /// Where compiled filters are kept.
     pub(super) filters: &'a Path,
     /// The descriptors above the standard streams that the program gets.
@@ -98,24 +98,24 @@ pub(super) fn resolve(
     id: &str,
     directory: &Path,
     specification: &Spec,
-    asked: Asked<'_>,
+    asked: BundleOptions<'_>,
     warnings: &mut Vec<String>,
 ) -> Result<Bundle> {
     let linux = specification.linux().as_ref().ok_or_else(|| missing("linux"))?;
     let process = specification.process().as_ref().ok_or_else(|| missing("process"))?;
     let root = specification.root().as_ref().ok_or_else(|| missing("root"))?;
-    refuse_excess(specification)?;
+    check_mount_and_hook_counts(specification)?;
     let rootfs = directory.join(root.path());
     let rootfs = fs::canonicalize(&rootfs).map_err(|source| Error::Unreadable { path: rootfs, source })?;
     let namespaces = namespaces(linux)?;
     let users = id_maps(linux, &namespaces)?;
     let is_new = |kind| namespaces.iter().any(|namespace| namespace.kind == kind && namespace.path.is_none());
     let own_names = is_new(CloneFlags::CLONE_NEWUTS);
-    check_names(specification, &namespaces)?;
+    check_hostname_needs_uts(specification, &namespaces)?;
     let own = [CloneFlags::CLONE_NEWIPC, CloneFlags::CLONE_NEWNET, CloneFlags::CLONE_NEWUTS]
         .map(|kind| namespaces.iter().any(|namespace| namespace.kind == kind));
     let sysctls = linux.sysctl().clone().unwrap_or_default();
-    sysctls.keys().try_for_each(|name| check_parameter(name, own))?;
+    sysctls.keys().try_for_each(|name| validate_sysctl_namespace(name, own))?;
     let mounts = specification.mounts().iter().flatten();
     let state = State {
         oci_version: specification.version(),
@@ -126,9 +126,9 @@ pub(super) fn resolve(
         annotations: specification.annotations().as_ref(),
     };
     let filter = linux.seccomp().as_ref();
-    let around = Around { filter, filters: asked.filters, more_files: asked.more_files, state: &state };
+    let around = ProcessContext { filter, filters: asked.filters, more_files: asked.more_files, state: &state };
     let mut plan = program::plan(process, around, warnings)?;
-    treat(&mut plan.treatment, linux)?;
+    set_linux_attributes(&mut plan.treatment, linux)?;
     Ok(Bundle {
         id: id.to_owned(),
         version: specification.version().clone(),
@@ -141,14 +141,14 @@ pub(super) fn resolve(
         hostname: specification.hostname().clone().filter(|_| own_names),
         domainname: specification.domainname().clone().filter(|_| own_names),
         mounts: mounts
-            .map(|wanted| mount(wanted, directory, (&users, &namespaces), warnings))
+            .map(|wanted| convert_mount(wanted, directory, (&users, &namespaces), warnings))
             .collect::<Result<_>>()?,
         users,
         shared_root: (!is_new(CloneFlags::CLONE_NEWNS)).then(|| asked.place.join(SHARED_ROOT)),
-        links: links(linux, &namespaces)?,
+        links: net_devices(linux, &namespaces)?,
         namespaces,
         mount_label: mount_label(linux, warnings),
-        devices: linux.devices().iter().flatten().map(device).collect::<Result<_>>()?,
+        devices: linux.devices().iter().flatten().map(convert_device).collect::<Result<_>>()?,
         sysctls: sysctls.into_iter().collect(),
         masked_paths: masked_paths(linux)?,
         read_only_paths: linux.readonly_paths().clone().unwrap_or_default(),
@@ -165,7 +165,7 @@ pub(super) fn resolve(
 }
 
 /// Rejects numbers of mounts or hooks that would keep the host busy for hours.
-fn refuse_excess(specification: &Spec) -> Result<()> {
+fn check_mount_and_hook_counts(specification: &Spec) -> Result<()> {
     let mounts = specification.mounts().iter().flatten().count();
     let hooks = specification.hooks().as_ref().map_or(0, |hooks| {
         let before = [hooks.prestart(), hooks.create_runtime(), hooks.create_container(), hooks.start_container()];
@@ -200,7 +200,7 @@ fn mount_label(linux: &Linux, warnings: &mut Vec<String>) -> Option<String> {
 }
 
 /// The host's network devices to move into the container, with their new names.
-fn links(linux: &Linux, namespaces: &[Namespace]) -> Result<BTreeMap<String, String>> {
+fn net_devices(linux: &Linux, namespaces: &[Namespace]) -> Result<BTreeMap<String, String>> {
     let wanted = linux.net_devices().iter().flatten();
     let name_there = |device: &LinuxNetDevice| device.name().clone().filter(|name| !name.is_empty());
     let links: BTreeMap<String, String> =
@@ -276,7 +276,7 @@ fn id_maps(linux: &Linux, namespaces: &[Namespace]) -> Result<Option<IdMaps>> {
     }
 }
 
-fn check_names(specification: &Spec, namespaces: &[Namespace]) -> Result<()> {
+fn check_hostname_needs_uts(specification: &Spec, namespaces: &[Namespace]) -> Result<()> {
     let has_own = namespaces.iter().any(|namespace| namespace.kind == CloneFlags::CLONE_NEWUTS);
     let given = |name: &Option<String>| name.as_ref().is_some_and(|name| !name.is_empty());
     if !has_own && (given(specification.hostname()) || given(specification.domainname())) {
@@ -306,7 +306,7 @@ fn time_offsets(linux: &Linux, own: bool) -> Result<String> {
 }
 
 /// Sets the process attributes that apply to every process of the container.
-pub(super) fn treat(treatment: &mut Treatment, linux: &Linux) -> Result<()> {
+pub(super) fn set_linux_attributes(treatment: &mut ProcessAttributes, linux: &Linux) -> Result<()> {
     treatment.personality = personality(linux)?;
     treatment.memory = linux.memory_policy().as_ref().map(memory_policy).transpose()?;
     Ok(())
@@ -329,7 +329,7 @@ fn memory_policy(wanted: &LinuxMemoryPolicy) -> Result<MemoryPolicy> {
     };
     Ok(MemoryPolicy {
         mode: wanted.flags().iter().flatten().fold(mode, |mode, next| mode | flag(next)),
-        nodes: bits(wanted.nodes(), NODE_WORDS, "linux.memoryPolicy.nodes")?,
+        nodes: parse_bitmask(wanted.nodes(), NODE_WORDS, "linux.memoryPolicy.nodes")?,
     })
 }
 
@@ -344,7 +344,7 @@ fn personality(linux: &Linux) -> Result<Option<u64>> {
     }))
 }
 
-fn device(wanted: &LinuxDevice) -> Result<Node> {
+fn convert_device(wanted: &LinuxDevice) -> Result<Node> {
     let path = wanted.path().display().to_string();
     let kind = match wanted.typ() {
         LinuxDeviceType::B => SFlag::S_IFBLK,
@@ -364,7 +364,7 @@ fn device(wanted: &LinuxDevice) -> Result<Node> {
     })
 }
 
-fn mount(
+fn convert_mount(
     wanted: &Wanted,
     directory: &Path,
     container: (&Option<IdMaps>, &[Namespace]),
@@ -386,13 +386,16 @@ fn mount(
                     options.data
                 ));
             }
-            What::Bind { source: directory.join(source), ids: mount_ids(wanted, &mut options, container)? }
+            MountSourceKind::Bind { source: directory.join(source), ids: mount_ids(wanted, &mut options, container)? }
         }
         "" => return Err(Error::Invalid(format!("the mount {target} has no type"))),
-        "cgroup" => What::Cgroups,
-        _ => What::FileSystem { source: source.unwrap_or_else(|| PathBuf::from(&kind)).display().to_string(), kind },
+        "cgroup" => MountSourceKind::Cgroups,
+        _ => MountSourceKind::FileSystem {
+            source: source.unwrap_or_else(|| PathBuf::from(&kind)).display().to_string(),
+            kind,
+        },
     };
-    if options.maps_ids.is_some() && !matches!(what, What::Bind { .. }) {
+    if options.maps_ids.is_some() && !matches!(what, MountSourceKind::Bind { .. }) {
         return Err(Error::NotSupported(format!("mapping the ids of {target}, which is no bind mount,")));
     }
     Ok(Mount { target, what, options })
@@ -441,7 +444,7 @@ mod tests {
         change(&mut text);
         fs::write(directory.path().join("config.json"), text.to_string()).unwrap();
         let specification = load(directory.path())?;
-        let asked = Asked {
+        let asked = BundleOptions {
             filters: directory.path(),
             more_files: &[],
             no_pivot: false,
@@ -458,7 +461,7 @@ mod tests {
         let (bundle, warnings) = bundle(|_| {}).unwrap();
         assert_eq!(warnings, Vec::<String>::new());
         assert_eq!(bundle.cgroup, CgroupPath { parent: "/".to_owned(), name: "box".to_owned() });
-        assert_eq!(bundle.mounts.last().unwrap().what, What::Cgroups);
+        assert_eq!(bundle.mounts.last().unwrap().what, MountSourceKind::Cgroups);
         assert!(bundle.read_only && bundle.hostname.is_some());
     }
 
@@ -568,7 +571,9 @@ mod tests {
             text["mounts"][0] = json!({ "destination": "/x", "source": "x", "options": ["bind", "idmap"] });
         })
         .unwrap();
-        let What::Bind { source, ids: Some(Ids::Maps(maps)) } = &bundle.mounts[0].what else { panic!("{bundle:?}") };
+        let MountSourceKind::Bind { source, ids: Some(Ids::Maps(maps)) } = &bundle.mounts[0].what else {
+            panic!("{bundle:?}")
+        };
         assert_eq!(source, &bundle.directory.join("x"));
         assert_eq!(maps.users, [[0, 7, 1]]);
     }

@@ -1,6 +1,6 @@
 //! Takes the address pools from Docker's `daemon.json`, and reports the settings there that skep ignores.
 //!
-//! `userns-remap` is read by [`crate::lifecycle::user_namespace`], and the registry settings by `skep_image`.
+//! `userns-remap` is read by `lifecycle/user_namespace.rs`, and the registry settings by `skep_image`.
 
 use serde_json::{Map, Value};
 use skep_common::daemon_json::{self, PATH as SETTINGS};
@@ -9,11 +9,11 @@ use skep_net::Pool;
 use crate::runtime::Runtime;
 
 /// The setting that says where subnets of networks are taken from.
-const POOLS: &str = "default-address-pools";
+const POOLS_KEY: &str = "default-address-pools";
 
 /// Ignored settings that affect containers and images, each group after a hint on how to set it in skep. The rest only
 /// concern dockerd.
-const ELSEWHERE: [(&str, &[&str]); 7] = [
+const IGNORED_SETTINGS: [(&str, &[&str]); 7] = [
     ("give containers --log-driver and --log-opt", &["log-driver", "log-opts"]),
     (
         "use the corresponding flags of `run`",
@@ -43,36 +43,42 @@ const ELSEWHERE: [(&str, &[&str]); 7] = [
 
 impl Runtime {
     /// Warnings about settings in Docker's `daemon.json` that skep ignores, one for each way of setting them instead.
+    pub fn ignored_docker_settings(&self) -> Vec<String> {
+        daemon_json::read().map_or_else(|error| vec![error.to_string()], |settings| ignored_setting_warnings(&settings))
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `ignored_docker_settings`")]
     pub fn unheeded_settings(&self) -> Vec<String> {
-        daemon_json::read().map_or_else(|error| vec![error.to_string()], |settings| unheeded(&settings))
+        self.ignored_docker_settings()
     }
 }
 
 /// The pools for automatically assigned subnets in Docker's settings; empty if there are none.
 pub(crate) fn address_pools() -> Vec<Pool> {
     // Every command calls this. Those that depend on the file report its errors.
-    pools(&daemon_json::read().unwrap_or_default()).flatten().collect()
+    parse_pools(&daemon_json::read().unwrap_or_default()).flatten().collect()
 }
 
 /// `None` for each that is no range of IPv4 addresses with a size that fits.
-fn pools(settings: &Map<String, Value>) -> impl Iterator<Item = Option<Pool>> {
-    let listed = settings.get(POOLS).and_then(Value::as_array).into_iter().flatten();
+fn parse_pools(settings: &Map<String, Value>) -> impl Iterator<Item = Option<Pool>> {
+    let listed = settings.get(POOLS_KEY).and_then(Value::as_array).into_iter().flatten();
     listed.map(|pool| Pool::new(pool["base"].as_str()?.parse().ok()?, pool["size"].as_u64()?.try_into().ok()?))
 }
 
-fn unheeded(settings: &Map<String, Value>) -> Vec<String> {
-    let is_set = |name: &&&str| settings.get(**name).is_some_and(|value| !is_nothing(value));
+fn ignored_setting_warnings(settings: &Map<String, Value>) -> Vec<String> {
+    let is_set = |name: &&&str| settings.get(**name).is_some_and(|value| !is_empty_value(value));
     let sentence = |(remedy, names): (&str, &[&str])| {
         let names: Vec<&str> = names.iter().filter(is_set).copied().collect();
         (!names.is_empty()).then(|| format!("{SETTINGS}: skep ignores {} ({remedy})", names.join(", ")))
     };
-    let unfit = pools(settings).zip(1..).filter(|(pool, _)| pool.is_none()).map(|(_, number)| {
-        format!("{SETTINGS}: skep ignores entry {number} of {POOLS} (it takes an IPv4 base, and a size from its length to 30)")
+    let unfit = parse_pools(settings).zip(1..).filter(|(pool, _)| pool.is_none()).map(|(_, number)| {
+        format!("{SETTINGS}: skep ignores entry {number} of {POOLS_KEY} (it takes an IPv4 base, and a size from its length to 30)")
     });
-    ELSEWHERE.into_iter().filter_map(sentence).chain(unfit).collect()
+    IGNORED_SETTINGS.into_iter().filter_map(sentence).chain(unfit).collect()
 }
 
-fn is_nothing(value: &Value) -> bool {
+fn is_empty_value(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
         Value::Bool(true) | Value::Number(_) => false,
@@ -94,7 +100,7 @@ mod tests {
         }"#;
         let logs =
             "/etc/docker/daemon.json: skep ignores log-driver, log-opts (give containers --log-driver and --log-opt)";
-        assert_eq!(unheeded(&daemon_json::parse(text).unwrap_or_default()), [logs]);
+        assert_eq!(ignored_setting_warnings(&daemon_json::parse(text).unwrap_or_default()), [logs]);
     }
 
     #[test]
@@ -102,9 +108,9 @@ mod tests {
         let text = br#"{"default-address-pools": [
             {"base": "10.7.0.0/16", "size": 24}, {"base": "fd00::/48", "size": 64}, {"base": "10.8.0.0/16", "size": 8}, 5
         ]}"#;
-        let taken: Vec<Option<Pool>> = pools(&serde_json::from_slice(text).unwrap_or_default()).collect();
+        let taken: Vec<Option<Pool>> = parse_pools(&serde_json::from_slice(text).unwrap_or_default()).collect();
         assert_eq!(taken, ["10.7.0.0/16".parse().ok().and_then(|base| Pool::new(base, 24)), None, None, None]);
-        let said = unheeded(&daemon_json::parse(text).unwrap_or_default());
+        let said = ignored_setting_warnings(&daemon_json::parse(text).unwrap_or_default());
         assert!(taken[0].is_some() && said.len() == 3 && said[0].contains("entry 2 of"), "{said:?}");
     }
 }

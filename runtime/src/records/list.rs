@@ -12,7 +12,7 @@ use crate::error::Result;
 use crate::error_chain::DisplayChain;
 use crate::files;
 use crate::records::config::{ContainerRecord, MountPoint, NetworkMode};
-use crate::records::state::{ContainerState, Watched};
+use crate::records::state::{ContainerState, LivenessCache};
 use crate::runtime::Runtime;
 
 /// One container, in short.
@@ -62,20 +62,20 @@ impl ContainerSummary {
 /// The cached contents of a container's directory. The summary and what is needed to validate it are persisted for the
 /// next process.
 #[derive(Debug)]
-pub(crate) struct Kept {
+pub(crate) struct CachedContainer {
     /// Without its networks.
     pub(crate) summary: ContainerSummary,
     pub(crate) auto_remove: bool,
-    pub(crate) shim: Watched,
+    pub(crate) shim: LivenessCache,
     record: OnceLock<Arc<ContainerRecord>>,
 }
 
-impl Kept {
+impl CachedContainer {
     pub(crate) fn new(record: ContainerRecord, state: ContainerState) -> Self {
         Self {
             summary: summary(&record, state),
             auto_remove: record.config.auto_remove,
-            shim: Watched::default(),
+            shim: LivenessCache::default(),
             record: Arc::new(record).into(),
         }
     }
@@ -90,16 +90,16 @@ impl Kept {
 }
 
 /// Without the names of its fields, which would be there for each container.
-impl Serialize for Kept {
+impl Serialize for CachedContainer {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let it = &self.summary;
         let origin = (&it.id, &it.name, &it.image, &it.image_id, &it.command, it.created);
         let more = (&it.exposed, it.publishes, &it.labels, &it.network, &it.networks, &it.mounts, &it.annotations);
-        (origin, more, &it.links, &it.state, self.auto_remove, self.shim.mark()).serialize(serializer)
+        (origin, more, &it.links, &it.state, self.auto_remove, self.shim.pidfd_inode()).serialize(serializer)
     }
 }
 
-impl<'de> Deserialize<'de> for Kept {
+impl<'de> Deserialize<'de> for CachedContainer {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (origin, more, links, state, auto_remove, mark) = Deserialize::deserialize(deserializer)?;
         let (id, name, image, image_id, command, created) = origin;
@@ -122,7 +122,7 @@ impl<'de> Deserialize<'de> for Kept {
             annotations,
             links,
         };
-        Ok(Self { summary, auto_remove, shim: Watched::marked(mark), record: OnceLock::new() })
+        Ok(Self { summary, auto_remove, shim: LivenessCache::with_pidfd_inode(mark), record: OnceLock::new() })
     }
 }
 
@@ -157,8 +157,8 @@ impl Runtime {
     }
 
     fn summaries(&self, all: bool) -> Result<Vec<ContainerSummary>> {
-        let found = self.look_at_all()?;
-        if let Err(error) = self.sweep_around(&found) {
+        let found = self.scan_containers()?;
+        if let Err(error) = self.sweep_stale_resources(&found) {
             tracing::warn!(error = %DisplayChain(&error), "cannot clean up all leftovers of stopped or removed containers");
         }
         let mut summaries = found.containers;

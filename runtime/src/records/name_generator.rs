@@ -14,7 +14,7 @@ const NOUNS: [&str; 40] = [
 ];
 
 /// Generates a random name; after a few attempts, with a number appended.
-pub fn made_up_name(attempt: usize) -> String {
+pub fn generate_name(attempt: usize) -> String {
     let random: [u8; 2] = rand::random();
     let adjective = ADJECTIVES[usize::from(random[0]) % ADJECTIVES.len()];
     let noun = NOUNS[usize::from(random[1]) % NOUNS.len()];
@@ -22,4 +22,10 @@ pub fn made_up_name(attempt: usize) -> String {
         0..3 => format!("{adjective}_{noun}"),
         _ => format!("{adjective}_{noun}{}", rand::random::<u16>()),
     }
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `generate_name`")]
+pub fn made_up_name(attempt: usize) -> String {
+    generate_name(attempt)
 }

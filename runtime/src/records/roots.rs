@@ -69,7 +69,7 @@ impl Default for Roots {
 
 impl Roots {
     /// The arguments that pass these roots and a container ID to a hidden command.
-    pub(crate) fn arguments<'a>(&'a self, id: &'a str) -> [&'a std::ffi::OsStr; 4] {
+    pub(crate) fn helper_arguments<'a>(&'a self, id: &'a str) -> [&'a std::ffi::OsStr; 4] {
         [self.root.as_ref(), self.run_root.as_ref(), self.cgroup_parent.as_ref(), id.as_ref()]
     }
 
@@ -77,7 +77,7 @@ impl Roots {
     ///
     /// # Errors
     /// One of them belongs to another user.
-    pub(crate) fn claim(&self) -> Result<()> {
+    pub(crate) fn ensure_owned_directories(&self) -> Result<()> {
         for (directory, flag) in [(&self.root, "--root"), (&self.run_root, "--run-root")] {
             files::make_directory(directory)?;
             if !is_own(directory) {
@@ -106,7 +106,7 @@ impl Roots {
         self.containers().join("names")
     }
 
-    pub(crate) fn scaffold(&self) -> PathBuf {
+    pub(crate) fn init_layer_dir(&self) -> PathBuf {
         self.containers().join("scaffold")
     }
 
@@ -123,12 +123,12 @@ impl Roots {
         self.run_root.join("filters")
     }
 
-    pub(crate) fn ahead(&self) -> PathBuf {
+    pub(crate) fn early_attach_dir(&self) -> PathBuf {
         self.run_root.join("ahead")
     }
 
     /// Fallback exit states of containers whose state.json could not be written.
-    pub(crate) fn ended(&self) -> PathBuf {
+    pub(crate) fn fallback_exit_dir(&self) -> PathBuf {
         self.run_root.join("ended")
     }
 
@@ -136,7 +136,7 @@ impl Roots {
         self.run_root.join("events")
     }
 
-    pub(crate) fn known(&self) -> PathBuf {
+    pub(crate) fn list_cache_file(&self) -> PathBuf {
         self.run_root.join("known.json")
     }
 
@@ -149,7 +149,7 @@ impl Roots {
     }
 
     /// Containers that could not be started after the reboot yet.
-    pub(crate) fn waiting(&self) -> PathBuf {
+    pub(crate) fn pending_recovery_file(&self) -> PathBuf {
         self.run_root.join("waiting.json")
     }
 
@@ -181,7 +181,7 @@ impl ContainerPaths {
 
     /// The name of config.json once removal has started. It records whether the anonymous volumes are removed too,
     /// which a resumed removal needs to know.
-    pub(crate) fn removing(&self, volumes: bool) -> PathBuf {
+    pub(crate) fn removal_record(&self, volumes: bool) -> PathBuf {
         self.directory.join(if volumes { "removing-volumes.json" } else { "removing.json" })
     }
 
@@ -341,11 +341,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let place = |name: &str| directory.path().join(name);
         let roots = Roots { root: place("root"), run_root: place("run"), ..Roots::default() };
-        roots.claim().unwrap();
-        roots.claim().unwrap();
+        roots.ensure_owned_directories().unwrap();
+        roots.ensure_owned_directories().unwrap();
         for (anothers, flag) in [(&roots.run_root, "--run-root"), (&roots.root, "--root")] {
             std::os::unix::fs::chown(anothers, Some(1000), None).unwrap();
-            let refusal = roots.claim().unwrap_err().to_string();
+            let refusal = roots.ensure_owned_directories().unwrap_err().to_string();
             assert!(refusal.ends_with(&format!("another user: choose a {flag} of your own")), "{refusal}");
         }
     }

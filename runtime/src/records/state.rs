@@ -71,21 +71,21 @@ impl fmt::Display for Status {
 
 /// A cached liveness check for a process that is polled repeatedly.
 #[derive(Debug, Default)]
-pub(crate) struct Watched {
+pub(crate) struct LivenessCache {
     is_known: AtomicBool,
     held: OnceLock<OwnedFd>,
     mark: OnceLock<u64>,
 }
 
-impl Watched {
+impl LivenessCache {
     /// One whose [mark](Self::mark) another process has found out.
-    pub(crate) fn marked(mark: Option<u64>) -> Self {
+    pub(crate) fn with_pidfd_inode(mark: Option<u64>) -> Self {
         Self { mark: mark.map(OnceLock::from).unwrap_or_default(), ..Self::default() }
     }
 
     /// The process's pidfd inode, unique until the next boot (Linux 6.9 and later), once it was found alive. Checking
     /// it is faster than reading /proc.
-    pub(crate) fn mark(&self) -> Option<u64> {
+    pub(crate) fn pidfd_inode(&self) -> Option<u64> {
         self.mark.get().copied()
     }
 
@@ -99,7 +99,7 @@ impl Watched {
         let held = Pid::from_raw(process.pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
         let Some(held) = held else { return process.is_alive() };
         let inode = fstat(&held).ok().map(|found| found.st_ino);
-        let is_alive = match inode.is_some() && inode == self.mark() {
+        let is_alive = match inode.is_some() && inode == self.pidfd_inode() {
             true => has_not_ended(&held),
             false => process.is_alive(),
         };
@@ -107,7 +107,7 @@ impl Watched {
             return false;
         }
         // Before they had a file system of their own (PID_FS_MAGIC in linux/magic.h), all had the same.
-        if let Some(inode) = inode.filter(|_| self.mark().is_none())
+        if let Some(inode) = inode.filter(|_| self.pidfd_inode().is_none())
             && fstatfs(&held).is_ok_and(|found| found.f_type == 0x5049_4446)
         {
             self.mark.set(inode).ok();
@@ -214,10 +214,10 @@ pub struct HealthResult {
 }
 
 /// Exit code of a container that was killed because its shim was.
-pub(crate) const KILLED: i32 = 137;
+pub(crate) const EXIT_CODE_KILLED: i32 = 137;
 
 /// How long a shim may take to go, or to start its container.
-pub(crate) const SETTLE_PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const SHIM_TRANSITION_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
@@ -237,13 +237,18 @@ mod tests {
         let mut child = Command::new("sleep").arg("100").spawn().unwrap();
         let pid = i32::try_from(child.id()).unwrap();
         let process = ProcessId { pid, start_time: skep_common::procfs::start_ticks(pid).unwrap() };
-        let (watched, other) = (Watched::default(), Watched::default());
+        let (watched, other) = (LivenessCache::default(), LivenessCache::default());
         let later = ProcessId { start_time: process.start_time + 1, ..process };
         assert_eq!([0; 3].map(|_| (watched.is_alive(process), other.is_alive(later))), [(true, false); 3]);
         assert!(watched.held.get().is_some());
         // As the next command sees it. One of another mark is told apart as before.
-        let (marked, unlike) = (Watched::marked(watched.mark()), Watched::marked(Some(1)));
-        assert!(marked.is_alive(process) && unlike.is_alive(process) && !Watched::marked(Some(1)).is_alive(later));
+        let (marked, unlike) =
+            (LivenessCache::with_pidfd_inode(watched.pidfd_inode()), LivenessCache::with_pidfd_inode(Some(1)));
+        assert!(
+            marked.is_alive(process)
+                && unlike.is_alive(process)
+                && !LivenessCache::with_pidfd_inode(Some(1)).is_alive(later)
+        );
         child.kill().unwrap();
         // Not waited for: one that has ended is not alive, though its number is taken.
         while process.is_alive() {

@@ -87,7 +87,7 @@ impl Status {
 
 /// What is to be done to a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verb {
+pub(crate) enum Operation {
     Start,
     Kill,
     Pause,
@@ -101,7 +101,7 @@ pub(crate) enum Verb {
     Update,
 }
 
-impl Verb {
+impl Operation {
     /// Whether the state allows it.
     const fn is_allowed(self, status: Status) -> bool {
         match self {
@@ -120,7 +120,7 @@ impl Verb {
     }
 
     /// Rejects an operation that the state does not allow. `container` is used in the error: the name for
-    /// [`Verb::Remove`], the user's input for [`Verb::Start`], otherwise the ID.
+    /// [`Operation::Remove`], the user's input for [`Operation::Start`], otherwise the ID.
     ///
     /// # Errors
     /// One of the errors for states of containers, in docker's words.
@@ -167,17 +167,17 @@ mod tests {
     fn the_table_is_as_drawn() {
         // One letter a state, in the order of STATES.
         let table = [
-            (Verb::Start, "y....y."),
-            (Verb::Kill, ".yyy..."),
-            (Verb::Pause, ".y....."),
-            (Verb::Unpause, "..y...."),
-            (Verb::Exec, ".y....."),
-            (Verb::Attach, ".y....."),
-            (Verb::Resize, ".y....."),
-            (Verb::Top, ".yyy..."),
-            (Verb::Remove, "y...yyy"),
-            (Verb::Rename, "yyyy.y."),
-            (Verb::Update, "yyyy.y."),
+            (Operation::Start, "y....y."),
+            (Operation::Kill, ".yyy..."),
+            (Operation::Pause, ".y....."),
+            (Operation::Unpause, "..y...."),
+            (Operation::Exec, ".y....."),
+            (Operation::Attach, ".y....."),
+            (Operation::Resize, ".y....."),
+            (Operation::Top, ".yyy..."),
+            (Operation::Remove, "y...yyy"),
+            (Operation::Rename, "yyyy.y."),
+            (Operation::Update, "yyyy.y."),
         ];
         for (verb, line) in table {
             let drawn: String =
@@ -190,27 +190,27 @@ mod tests {
 
     #[test]
     fn refusals_are_in_dockers_words() {
-        let said = |verb: Verb, status| verb.require(status, "c").err().map(|error| error.to_string());
+        let said = |verb: Operation, status| verb.require(status, "c").err().map(|error| error.to_string());
         for (verb, status, words) in [
-            (Verb::Start, Status::Paused, "cannot start a paused container, try unpause instead"),
-            (Verb::Start, Status::Removing, "No such container: c"),
-            (Verb::Kill, Status::Exited, "container c is not running"),
-            (Verb::Pause, Status::Paused, "Container c is already paused"),
-            (Verb::Pause, Status::Restarting, "Container c is restarting, wait until the container is running"),
-            (Verb::Pause, Status::Created, "container c is not running"),
-            (Verb::Unpause, Status::Exited, "Container c is not paused"),
-            (Verb::Exec, Status::Paused, "Container c is paused, unpause the container before exec"),
-            (Verb::Attach, Status::Paused, "Container c is paused, unpause the container before attach"),
-            (Verb::Exec, Status::Restarting, "Container c is restarting, wait until the container is running"),
-            (Verb::Top, Status::Dead, "container c is not running"),
+            (Operation::Start, Status::Paused, "cannot start a paused container, try unpause instead"),
+            (Operation::Start, Status::Removing, "No such container: c"),
+            (Operation::Kill, Status::Exited, "container c is not running"),
+            (Operation::Pause, Status::Paused, "Container c is already paused"),
+            (Operation::Pause, Status::Restarting, "Container c is restarting, wait until the container is running"),
+            (Operation::Pause, Status::Created, "container c is not running"),
+            (Operation::Unpause, Status::Exited, "Container c is not paused"),
+            (Operation::Exec, Status::Paused, "Container c is paused, unpause the container before exec"),
+            (Operation::Attach, Status::Paused, "Container c is paused, unpause the container before attach"),
+            (Operation::Exec, Status::Restarting, "Container c is restarting, wait until the container is running"),
+            (Operation::Top, Status::Dead, "container c is not running"),
             (
-                Verb::Remove,
+                Operation::Remove,
                 Status::Restarting,
                 "cannot remove container \"/c\": container is running: stop the container before removing or force \
                  remove",
             ),
             (
-                Verb::Remove,
+                Operation::Remove,
                 Status::Paused,
                 "cannot remove container \"/c\": container is paused and must be unpaused first: unpause and stop the \
                  container before removing or force remove",

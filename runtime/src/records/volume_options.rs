@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 
 /// The mount that backs a volume, instead of a plain directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Source {
+pub(crate) struct VolumeMountSource {
     /// `nfs`, `ext4`…; `none` for a directory.
     pub(crate) kind: String,
     /// What is mounted, in the words of its kind.
@@ -18,12 +18,12 @@ pub(crate) struct Source {
     pub(crate) options: String,
 }
 
-impl Source {
+impl VolumeMountSource {
     /// Reads the options; none at all is a volume with files of its own.
     ///
     /// # Errors
     /// [`Error::InvalidConfig`], in docker's words.
-    pub(crate) fn of(options: &BTreeMap<String, String>) -> Result<Option<Self>> {
+    pub(crate) fn from_options(options: &BTreeMap<String, String>) -> Result<Option<Self>> {
         if options.is_empty() {
             return Ok(None);
         }
@@ -32,7 +32,7 @@ impl Source {
             return invalid(format!("invalid option: {name:?}"));
         }
         if options.contains_key("size") {
-            return own_size(options).map(|_| None);
+            return volume_size_limit(options).map(|_| None);
         }
         let value = |name: &str| options.get(name).cloned().unwrap_or_default();
         let source = Self { kind: value("type"), device: value("device"), options: value("o") };
@@ -87,7 +87,7 @@ impl Source {
 ///
 /// # Errors
 /// It is no size, or the volume has no files of its own.
-pub(crate) fn own_size(options: &BTreeMap<String, String>) -> Result<Option<u64>> {
+pub(crate) fn volume_size_limit(options: &BTreeMap<String, String>) -> Result<Option<u64>> {
     let Some(text) = options.get("size") else { return Ok(None) };
     if options.len() > 1 {
         let message = "size cannot be combined with type, device or o: a tmpfs takes its size with o=size=…";
@@ -119,9 +119,9 @@ pub(crate) fn check_subpath(volume: &str, subpath: &str) -> Result<()> {
 mod tests {
     use super::*;
 
-    fn source(options: &[(&str, &str)]) -> Result<Option<Source>, String> {
+    fn source(options: &[(&str, &str)]) -> Result<Option<VolumeMountSource>, String> {
         let options = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        Source::of(&options).map_err(|error| error.to_string())
+        VolumeMountSource::from_options(&options).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -29,11 +29,11 @@ use crate::files::{self, FileLock};
 use crate::kernel::filesystem::unmount;
 use crate::kernel::{KernelError, copy_tree, quota, selinux};
 use crate::records::config::{self, MountType};
-use crate::records::volume_options::{Source, own_size};
+use crate::records::volume_options::{VolumeMountSource, volume_size_limit};
 use crate::runtime::Runtime;
 
 /// Name prefix of the directory of a volume that is being removed.
-const GONE: &str = ".gone-";
+const REMOVING_PREFIX: &str = ".gone-";
 
 /// A volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -127,14 +127,14 @@ impl Volumes {
         let copy = self.directory().join(".copy");
         // Of one that was killed on its way here.
         files::remove_tree(&copy)?;
-        let made = copy_volume(source, &copy, labels, anonymous).and_then(|()| self.put_in_place(&copy, name));
+        let made = copy_volume(source, &copy, labels, anonymous).and_then(|()| self.install_copy(&copy, name));
         // What has filled the disk is not to stay there.
         files::remove_tree(&copy).ok();
         made
     }
 
     /// Renames a complete volume directory to this name, unless another process has created that volume meanwhile.
-    fn put_in_place(&self, whole: &Path, name: &str) -> Result<Volume> {
+    fn install_copy(&self, whole: &Path, name: &str) -> Result<Volume> {
         let _lock = self.lock()?;
         if let Some(volume) = self.load(name)? {
             return Ok(volume);
@@ -152,7 +152,7 @@ impl Volumes {
             _ => Error::file("rename", whole)(error),
         })?;
         sync_directory(&self.directory())?;
-        self.announce(name)
+        self.emit_create_event(name)
     }
 
     /// All volumes, by name.
@@ -206,7 +206,7 @@ impl Volumes {
         let directory = self.directory().join(name);
         quota::release(&directory, &self.data(name));
         // Renamed first, so that a kill cannot leave files without their record. On a full disk the rename may fail.
-        let gone = self.directory().join(format!("{GONE}{}", names::random_id()));
+        let gone = self.directory().join(format!("{REMOVING_PREFIX}{}", names::random_id()));
         files::remove_tree(if fs::rename(&directory, &gone).is_ok() { &gone } else { &directory })?;
         self.runtime.journal().volume("destroy", name);
         Ok(())
@@ -221,7 +221,7 @@ impl Volumes {
                 let is_empty = fs::read_dir(self.data(&name)).map_or(true, |mut files| files.next().is_none());
                 names::is_id(&name) && matches!(self.load(&name), Ok(None)) && is_empty
             };
-            if (name.starts_with(GONE) || is_unmade())
+            if (name.starts_with(REMOVING_PREFIX) || is_unmade())
                 && let Err(error) = files::remove_tree(&path)
             {
                 tracing::warn!(path = %path.display(), %error, "left behind");
@@ -273,7 +273,7 @@ impl Volumes {
         if let Some(volume) = self.load(name)? {
             return Ok((volume, false));
         }
-        Source::of(options)?;
+        VolumeMountSource::from_options(options)?;
         let directory = self.directory().join(name);
         // What is there without being on record becomes the volume's, but is not ours to remove.
         let is_new = fs::symlink_metadata(&directory).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
@@ -281,8 +281,8 @@ impl Volumes {
             // The process that created it was killed before it wrote the record.
             quota::release(&directory, &self.data(name));
         }
-        let made = self.make_data(name).and_then(|()| self.limit(name, options));
-        let made = made.and_then(|()| self.enter(name, labels, options, anonymous));
+        let made = self.create_data_directory(name).and_then(|()| self.apply_size_limit(name, options));
+        let made = made.and_then(|()| self.register(name, labels, options, anonymous));
         if made.is_err() && is_new {
             quota::release(&directory, &self.data(name));
             files::remove_tree(&directory).ok();
@@ -290,7 +290,7 @@ impl Volumes {
         Ok((made?, true))
     }
 
-    fn make_data(&self, name: &str) -> Result<()> {
+    fn create_data_directory(&self, name: &str) -> Result<()> {
         let data = self.data(name);
         fs::create_dir_all(&data).map_err(Error::file("create directory", &data))?;
         set_mode(&self.directory().join(name), 0o701)?;
@@ -302,8 +302,8 @@ impl Volumes {
     }
 
     /// Keeps a volume's own files within what its options give them.
-    fn limit(&self, name: &str, options: &BTreeMap<String, String>) -> Result<()> {
-        let Some(bytes) = own_size(options)? else { return Ok(()) };
+    fn apply_size_limit(&self, name: &str, options: &BTreeMap<String, String>) -> Result<()> {
+        let Some(bytes) = volume_size_limit(options)? else { return Ok(()) };
         match quota::limit(name, &self.directory().join(name), &[self.data(name)], bytes) {
             Err(KernelError::NoQuotas) => Err(Error::InvalidConfig(
                 "quota size requested but no quota support: have --root on xfs mounted with 'pquota', or on ext4 with \
@@ -315,7 +315,7 @@ impl Volumes {
     }
 
     /// Puts a volume on record whose directory is there. The caller holds the lock.
-    fn enter(
+    fn register(
         &self,
         name: &str,
         labels: &BTreeMap<String, String>,
@@ -323,11 +323,11 @@ impl Volumes {
         anonymous: bool,
     ) -> Result<Volume> {
         store_record(&self.directory().join(name), &VolumeRecord::new(labels, options, anonymous))?;
-        self.announce(name)
+        self.emit_create_event(name)
     }
 
     /// Has the journal tell of a volume that is on record now.
-    fn announce(&self, name: &str) -> Result<Volume> {
+    fn emit_create_event(&self, name: &str) -> Result<Volume> {
         self.runtime.journal().volume("create", name);
         self.get(name)
     }
@@ -428,7 +428,7 @@ mod tests {
     fn a_prune_takes_what_killed_commands_have_left_and_no_files_of_others() {
         let directory = tempfile::tempdir().unwrap();
         let volumes = volumes_below(directory.path());
-        let [unmade, filled, gone] = [names::random_id(), names::random_id(), format!("{GONE}1")];
+        let [unmade, filled, gone] = [names::random_id(), names::random_id(), format!("{REMOVING_PREFIX}1")];
         let whole = volumes.create(None, &BTreeMap::new(), &BTreeMap::new()).unwrap().name;
         for name in [&unmade, &filled, &gone] {
             fs::create_dir_all(volumes.data(name)).unwrap();

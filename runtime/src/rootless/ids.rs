@@ -12,12 +12,12 @@ use crate::kernel::bundle::users::Range;
 
 /// Writes the ID maps of a process's user namespace: the user's own ID as root, followed by the subordinate ranges.
 /// Returns a warning if those are not available.
-pub(super) fn give(pid: i32, login: Option<&str>) -> io::Result<Option<String>> {
+pub(super) fn write_id_maps(pid: i32, login: Option<&str>) -> io::Result<Option<String>> {
     let (uid, gid) = (getuid().as_raw(), getgid().as_raw());
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let name = name_of(uid, &read("/etc/passwd")).or_else(|| login.map(str::to_owned));
+    let name = login_name(uid, &read("/etc/passwd")).or_else(|| login.map(str::to_owned));
     let name = name.unwrap_or_else(|| uid.to_string());
-    let set_apart = |path: &str, own: u32| ranges(&read(path), &[&name, &uid.to_string()], own);
+    let set_apart = |path: &str, own: u32| parse_subid_ranges(&read(path), &[&name, &uid.to_string()], own);
     let (users, groups) = (set_apart("/etc/subuid", uid), set_apart("/etc/subgid", gid));
     let missing = if users.len() < 2 || groups.len() < 2 {
         format!(
@@ -25,7 +25,7 @@ pub(super) fn give(pid: i32, login: Option<&str>) -> io::Result<Option<String>> 
              `usermod --add-subuids 100000-165535 --add-subgids 100000-165535 {name}`, with numbers that nobody else has"
         )
     } else {
-        match ask("newuidmap", pid, &users).and_then(|()| ask("newgidmap", pid, &groups)) {
+        match run_idmap_helper("newuidmap", pid, &users).and_then(|()| run_idmap_helper("newgidmap", pid, &groups)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 "newuidmap and newgidmap are not installed: they come with the package uidmap, or shadow-utils"
                     .to_owned()
@@ -33,7 +33,7 @@ pub(super) fn give(pid: i32, login: Option<&str>) -> io::Result<Option<String>> 
             given => return given.map(|()| None),
         }
     };
-    own_alone(pid, uid, gid)?;
+    map_own_id_only(pid, uid, gid)?;
     Ok(Some(format!(
         "containers have your own id only, so that all of their files are yours, and their programs cannot become other \
          users: {missing}"
@@ -41,14 +41,14 @@ pub(super) fn give(pid: i32, login: Option<&str>) -> io::Result<Option<String>> 
 }
 
 /// Maps only the user's own ID, which needs no privilege.
-fn own_alone(pid: i32, uid: u32, gid: u32) -> io::Result<()> {
+fn map_own_id_only(pid: i32, uid: u32, gid: u32) -> io::Result<()> {
     let write = |file: &str, text: String| fs::write(format!("/proc/{pid}/{file}"), text);
     write("setgroups", "deny".to_owned())?;
     write("uid_map", format!("0 {uid} 1\n"))?;
     write("gid_map", format!("0 {gid} 1\n"))
 }
 
-fn ask(program: &str, pid: i32, ranges: &[Range]) -> io::Result<()> {
+fn run_idmap_helper(program: &str, pid: i32, ranges: &[Range]) -> io::Result<()> {
     let numbers = ranges.iter().flatten().map(u32::to_string);
     let mut command = Command::new(program);
     let ended = command.arg(pid.to_string()).args(numbers).stdin(Stdio::null()).output()?;
@@ -59,14 +59,14 @@ fn ask(program: &str, pid: i32, ranges: &[Range]) -> io::Result<()> {
 }
 
 /// A user's login name, from passwd(5).
-pub(crate) fn name_of(uid: u32, passwd: &str) -> Option<String> {
+pub(crate) fn login_name(uid: u32, passwd: &str) -> Option<String> {
     let uid = uid.to_string();
     let line = passwd.lines().find(|line| line.split(':').nth(2) == Some(uid.as_str()))?;
     line.split(':').next().map(str::to_owned)
 }
 
 /// The user's own ID mapped to 0, followed by the ranges that the file lists for one of these names.
-pub(crate) fn ranges(text: &str, names: &[&str], own: u32) -> Vec<Range> {
+pub(crate) fn parse_subid_ranges(text: &str, names: &[&str], own: u32) -> Vec<Range> {
     let mut ranges = vec![[0, own, 1]];
     let mut next = 1_u32;
     for line in text.lines() {
@@ -87,10 +87,13 @@ mod tests {
     #[test]
     fn a_user_is_root_and_has_what_is_set_apart_for_him() {
         let passwd = "root:x:0:0::/root:/bin/sh\nme:x:1000:1000::/home/me:/bin/sh\n";
-        assert_eq!(name_of(1000, passwd).as_deref(), Some("me"));
-        assert_eq!(name_of(7, passwd), None);
+        assert_eq!(login_name(1000, passwd).as_deref(), Some("me"));
+        assert_eq!(login_name(7, passwd), None);
         let file = "# mine\nother:100000:65536\nme:165536:65536\n1000:300000:10\nme:x:1\nme:1:0\n";
-        assert_eq!(ranges(file, &["me", "1000"], 1000), [[0, 1000, 1], [1, 165_536, 65_536], [65_537, 300_000, 10]]);
-        assert_eq!(ranges(file, &["nobody", "7"], 7), [[0, 7, 1]]);
+        assert_eq!(
+            parse_subid_ranges(file, &["me", "1000"], 1000),
+            [[0, 1000, 1], [1, 165_536, 65_536], [65_537, 300_000, 10]]
+        );
+        assert_eq!(parse_subid_ranges(file, &["nobody", "7"], 7), [[0, 7, 1]]);
     }
 }

@@ -25,19 +25,19 @@ pub(super) fn lock(run_root: &Path) -> PathBuf {
 }
 
 /// Says which process it is.
-fn record(run_root: &Path) -> PathBuf {
+fn record_path(run_root: &Path) -> PathBuf {
     run_root.join("keeper.json")
 }
 
 /// The running keeper, if any.
-fn present(roots: &Roots) -> Result<Option<ProcessId>> {
-    let keeper: Option<ProcessId> = files::load(&record(&roots.run_root))?;
+fn running_keeper(roots: &Roots) -> Result<Option<ProcessId>> {
+    let keeper: Option<ProcessId> = files::load(&record_path(&roots.run_root))?;
     Ok(keeper.filter(|keeper| keeper.is_alive()))
 }
 
 /// The PIDs that must live as long as a rootless container: the keeper and the user-mode network program.
-pub(crate) fn attendants(roots: &Roots) -> Vec<i32> {
-    let Ok(Some(keeper)) = present(roots) else { return Vec::new() };
+pub(crate) fn support_pids(roots: &Roots) -> Vec<i32> {
+    let Ok(Some(keeper)) = running_keeper(roots) else { return Vec::new() };
     let net = Net::open(NetPaths::new(&roots.root, &roots.run_root));
     let leader = net.ok().and_then(|net| net.uplink_program());
     [keeper.pid].into_iter().chain(leader).collect()
@@ -45,7 +45,7 @@ pub(crate) fn attendants(roots: &Roots) -> Vec<i32> {
 
 /// The keeper's namespaces, if it runs. They stay while the caller holds the shared lock.
 pub(super) fn namespaces(roots: &Roots) -> Result<Option<Namespaces>> {
-    match present(roots)? {
+    match running_keeper(roots)? {
         Some(keeper) => Namespaces::of_process(keeper).map(Some).map_err(Error::system("open (the user's namespaces)")),
         None => Ok(None),
     }
@@ -70,8 +70,8 @@ pub(super) fn start(roots: &Roots) -> Result<()> {
 
 /// The keeper's entry point; returns its exit code.
 pub(crate) fn main(roots: &Roots) -> i32 {
-    shim_log::keep(&roots.root);
-    match keep(roots) {
+    shim_log::init(&roots.root);
+    match hold_namespaces(roots) {
         Ok(()) => 0,
         // The directory is gone with the user's session.
         Err(Error::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => 0,
@@ -82,15 +82,15 @@ pub(crate) fn main(roots: &Roots) -> i32 {
     }
 }
 
-fn keep(roots: &Roots) -> Result<()> {
+fn hold_namespaces(roots: &Roots) -> Result<()> {
     nix::sys::prctl::set_name(c"skep-keeper").ok();
     nix::unistd::chdir("/").map_err(|errno| Error::system("chdir")(errno.into()))?;
-    files::store_for_now(&record(&roots.run_root), &process::own_id())?;
+    files::store_volatile(&record_path(&roots.run_root), &process::own_id())?;
     io::stdout().write_all(b"1").and_then(|()| io::stdout().flush()).map_err(Error::system("write"))?;
     // Containers outlive the session that started this process, so it must too: probing for cgroups moves it into the
     // user's own.
     cgroup::are_available();
     let _alone = FileLock::exclusive(&lock(&roots.run_root))?;
     Net::open(NetPaths::new(&roots.root, &roots.run_root))?.lower_uplink()?;
-    files::remove_replaced(&record(&roots.run_root))
+    files::remove_replaced(&record_path(&roots.run_root))
 }

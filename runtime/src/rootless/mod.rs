@@ -19,7 +19,7 @@ pub(crate) mod ids;
 mod keeper;
 mod namespaces;
 
-pub(crate) use keeper::{attendants, main};
+pub(crate) use keeper::{main, support_pids};
 
 use std::path::Path;
 
@@ -36,7 +36,7 @@ pub struct Presence {
 
 impl Presence {
     /// For a process that is already in the namespaces; `None` if the containers are rootful.
-    pub(crate) fn keep(run_root: &Path) -> Result<Option<Self>> {
+    pub(crate) fn acquire(run_root: &Path) -> Result<Option<Self>> {
         let lock = keeper::lock(run_root);
         if !lock.exists() {
             return Ok(None);
@@ -53,7 +53,7 @@ impl Presence {
 /// # Errors
 /// The kernel or the administrator does not allow unprivileged user namespaces; the errors say how to allow them.
 pub fn enter(roots: &Roots, login: Option<&str>) -> Result<(Presence, Vec<String>)> {
-    roots.claim()?;
+    roots.ensure_owned_directories()?;
     let presence = Presence { _share: FileLock::shared(&keeper::lock(&roots.run_root))? };
     if let Some(there) = keeper::namespaces(roots)? {
         return there.join().map(|()| (presence, Vec::new()));
@@ -63,11 +63,11 @@ pub fn enter(roots: &Roots, login: Option<&str>) -> Result<(Presence, Vec<String
     if let Some(there) = keeper::namespaces(roots)? {
         return there.join().map(|()| (presence, Vec::new()));
     }
-    let warnings = match Namespaces::of_shims(roots) {
+    let warnings = match Namespaces::from_running_shim(roots) {
         Some(left) => left.join().map(|()| Vec::new())?,
         None => {
-            namespaces::end_orphans(roots);
-            namespaces::make(login)?
+            namespaces::kill_orphans(roots);
+            namespaces::create(login)?
         }
     };
     keeper::start(roots)?;

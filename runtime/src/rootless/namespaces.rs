@@ -19,14 +19,14 @@ use crate::files;
 use crate::kernel::pre_exec::setup_error;
 use crate::kernel::process;
 use crate::kernel::process::ProcessId;
-use crate::kernel::status::{self, Message, Report, listen, tell, wait_for_byte};
+use crate::kernel::status::{self, Message, Report, read_messages, send_message, wait_for_byte};
 use crate::kernel::sys::{self, Fork};
 use crate::records::roots::Roots;
 use crate::records::state::ContainerState;
 
 /// How long killed processes may take to exit, and the polling interval.
-const PATIENCE: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(2);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Open handles to the namespaces, which stay valid when their processes exit.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ impl Namespaces {
 
     /// Recovers the namespaces of a dead keeper from a shim, which holds its starter's mount namespace open for
     /// cleanup.
-    pub(super) fn of_shims(roots: &Roots) -> Option<Self> {
+    pub(super) fn from_running_shim(roots: &Roots) -> Option<Self> {
         let mut shims = states(roots).filter_map(|state| state.shim.filter(|shim| shim.is_alive()));
         shims.find_map(|shim| {
             let is_mounts = |path: &Path| fs::read_link(path).is_ok_and(|to| to.to_string_lossy().starts_with("mnt:["));
@@ -80,7 +80,7 @@ fn states(roots: &Roots) -> impl Iterator<Item = ContainerState> {
 
 /// Kills processes that run without a shim in namespaces that can no longer be joined, and waits for them. This must be
 /// done before entering new namespaces, from which they cannot be signalled.
-pub(super) fn end_orphans(roots: &Roots) {
+pub(super) fn kill_orphans(roots: &Roots) {
     let boot = skep_common::procfs::boot_id();
     let is_orphaned = |state: &ContainerState| state.boot_id == boot && !state.shim.is_some_and(ProcessId::is_alive);
     let mut orphans: Vec<ProcessId> = states(roots).filter(is_orphaned).filter_map(|state| state.init).collect();
@@ -91,14 +91,14 @@ pub(super) fn end_orphans(roots: &Roots) {
             false
         }
     });
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + KILL_TIMEOUT;
     while orphans.iter().any(|init| init.is_alive()) && Instant::now() < end {
-        sleep(PAUSE);
+        sleep(POLL_INTERVAL);
     }
 }
 
 /// Makes new ones, with this process in them. Returns what the user should know.
-pub(super) fn make(login: Option<&str>) -> Result<Vec<String>> {
+pub(super) fn create(login: Option<&str>) -> Result<Vec<String>> {
     let (channel, far_end) = status::pair().map_err(Error::system("socketpair"))?;
     let own = std::process::id().cast_signed();
     let helper = match sys::fork().map_err(Error::system("fork"))? {
@@ -106,13 +106,13 @@ pub(super) fn make(login: Option<&str>) -> Result<Vec<String>> {
             drop(channel);
             // Stays outside the namespace to write its ID maps. Exits silently if it is not asked to.
             if wait_for_byte(far_end.as_fd()).is_ok() {
-                match ids::give(own, login) {
-                    Ok(warning) => {
-                        warning.into_iter().for_each(|text| tell(far_end.as_fd(), &Message::Warning(text), None))
-                    }
+                match ids::write_id_maps(own, login) {
+                    Ok(warning) => warning
+                        .into_iter()
+                        .for_each(|text| send_message(far_end.as_fd(), &Message::Warning(text), None)),
                     Err(error) => {
                         let error = setup_error("cannot map the ids of /etc/subuid and /etc/subgid", error);
-                        tell(far_end.as_fd(), &Message::Failed(error), None);
+                        send_message(far_end.as_fd(), &Message::Failed(error), None);
                     }
                 }
             }
@@ -124,7 +124,7 @@ pub(super) fn make(login: Option<&str>) -> Result<Vec<String>> {
     let made = unshare(CloneFlags::CLONE_NEWUSER);
     let mut report = Report::default();
     let heard = match made {
-        Ok(()) => status::answer(&channel).and_then(|()| listen(&channel, &mut report, |_| false)),
+        Ok(()) => status::resume_child(&channel).and_then(|()| read_messages(&channel, &mut report, |_| false)),
         Err(_) => Ok(()),
     };
     drop(channel);
@@ -134,7 +134,7 @@ pub(super) fn make(login: Option<&str>) -> Result<Vec<String>> {
     if let Some(failure) = report.failure {
         return Err(Error::InvalidConfig(failure.message));
     }
-    have_mounts().map_err(|errno| match errno {
+    unshare_mounts().map_err(|errno| match errno {
         // The user namespace is there, and gives no rights.
         Errno::EPERM | Errno::EACCES => Error::ConfinedUserNamespaces(errno.into()),
         _ => Error::system("unshare (mount namespace)")(errno.into()),
@@ -143,7 +143,7 @@ pub(super) fn make(login: Option<&str>) -> Result<Vec<String>> {
 }
 
 /// Enters a new mount namespace that receives the host's mounts as a slave.
-fn have_mounts() -> nix::Result<()> {
+fn unshare_mounts() -> nix::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)
 }
@@ -178,7 +178,7 @@ mod tests {
             state.store(&paths, Durability::Volatile).unwrap();
             program
         });
-        end_orphans(&roots);
+        kill_orphans(&roots);
         let ended = programs.each_mut().map(|program| program.try_wait().unwrap().is_some());
         for program in &mut programs {
             program.kill().unwrap();

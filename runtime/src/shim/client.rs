@@ -11,9 +11,9 @@ use crate::streams::control::Request;
 use crate::streams::framed::FramedSocket;
 
 /// Bytes of pending output above which the first client applies backpressure to the container.
-const SLOW: usize = 128 << 10;
+const BACKPRESSURE_THRESHOLD: usize = 128 << 10;
 /// Bytes of pending output above which any other client is disconnected.
-const TOO_SLOW: usize = 1 << 20;
+const DISCONNECT_THRESHOLD: usize = 1 << 20;
 
 /// A client.
 #[derive(Debug)]
@@ -37,18 +37,18 @@ impl Client {
     }
 
     /// It leaves, and the container's input is to stay open.
-    pub(super) fn leave(&mut self) {
+    pub(super) fn detach(&mut self) {
         self.left = true;
-        self.socket.cut_off();
+        self.socket.disconnect();
     }
 
     pub(super) fn has_output(&self) -> bool {
-        self.socket.waiting() > 0
+        self.socket.pending_bytes() > 0
     }
 
     /// Whether the container has to wait for it.
     pub(super) fn is_slow(&self) -> bool {
-        self.first && self.socket.waiting() > SLOW
+        self.first && self.socket.pending_bytes() > BACKPRESSURE_THRESHOLD
     }
 
     pub(super) fn wants_stdin(&self) -> bool {
@@ -63,8 +63,8 @@ impl Client {
     /// Sends a frame, now or when the client reads.
     pub(super) fn send(&mut self, kind: u8, payload: &[u8]) {
         self.socket.send(kind, payload);
-        if !self.first && self.socket.waiting() > TOO_SLOW {
-            self.socket.cut_off();
+        if !self.first && self.socket.pending_bytes() > DISCONNECT_THRESHOLD {
+            self.socket.disconnect();
         }
     }
 

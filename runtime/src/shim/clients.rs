@@ -16,7 +16,7 @@ use crate::records::roots::ContainerPaths;
 use crate::streams::control::{Ended, Request, kind};
 
 /// How long a client may take to read the last output before the shim goes without it.
-const FAREWELL: Duration = Duration::from_secs(10);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The clients of one shim. A client's index is its own until [`Clients::drop_gone`].
 pub(super) struct Clients {
@@ -47,13 +47,13 @@ impl Clients {
 
     /// Adds a client that connected before the container started. The container blocks for it, as for the client that
     /// started it.
-    pub(super) fn admit_first(&mut self, stream: UnixStream) -> Option<usize> {
+    pub(super) fn add_first_client(&mut self, stream: UnixStream) -> Option<usize> {
         self.list.push(Client::new(stream, true).ok()?);
         Some(self.list.len() - 1)
     }
 
     /// Accepts all pending connections.
-    pub(super) fn admit(&mut self) {
+    pub(super) fn accept_pending(&mut self) {
         loop {
             match self.listener.accept() {
                 Ok((stream, _)) => self.list.extend(Client::new(stream, false)),
@@ -72,12 +72,12 @@ impl Clients {
     }
 
     /// The client with this index.
-    pub(super) fn at(&mut self, index: usize) -> &mut Client {
+    pub(super) fn client_mut(&mut self, index: usize) -> &mut Client {
         &mut self.list[index]
     }
 
     /// Whether the container has to wait for one of them.
-    pub(super) fn hold_up(&self) -> bool {
+    pub(super) fn has_slow_client(&self) -> bool {
         self.list.iter().any(Client::is_slow)
     }
 
@@ -87,7 +87,7 @@ impl Clients {
     }
 
     /// Sends output to those that are attached to this stream.
-    pub(super) fn output(&mut self, stream: LogStream, bytes: &[u8]) {
+    pub(super) fn broadcast_output(&mut self, stream: LogStream, bytes: &[u8]) {
         for client in &mut self.list {
             let frame = match (&client.request, stream) {
                 (Some(Request::Attach { stdout: true, .. }), LogStream::Stdout) => kind::STDOUT,
@@ -99,7 +99,7 @@ impl Clients {
     }
 
     /// A run has ended and a restart follows: notifies the clients that only wait for this run.
-    pub(super) fn life_over(&mut self, exit_code: i32) {
+    pub(super) fn notify_run_ended(&mut self, exit_code: i32) {
         let payload = serde_json::to_vec(&Ended { exit_code }).unwrap_or_default();
         for client in &mut self.list {
             if matches!(client.request, Some(Request::Wait { next: true } | Request::Attach { .. })) {
@@ -110,7 +110,7 @@ impl Clients {
 
     /// Waits, for a while, until everyone has read what was sent.
     pub(super) fn flush(&mut self) {
-        let deadline = Instant::now() + FAREWELL;
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
         while self.list.iter().any(|client| !client.is_gone()) && Instant::now() < deadline {
             let mut fds: Vec<PollFd<'_>> = self
                 .list

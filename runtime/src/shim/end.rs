@@ -35,19 +35,19 @@ impl Shim {
         self.state.exit_code = exit_code;
         self.state.oom_killed = kills > life.oom_kills;
         self.state.finished_at = Some(process::now());
-        if !self.is_ending() && restart_policy::wanted(self.rules.policy, exit_code, self.state.restart_count) {
+        if !self.is_ending() && restart_policy::should_restart(self.rules.policy, exit_code, self.state.restart_count) {
             self.state.status = Status::Restarting;
             self.phase = Phase::Between(Instant::now() + self.backoff.next(life.began.elapsed()));
-            self.clients.life_over(exit_code);
+            self.clients.notify_run_ended(exit_code);
         } else {
             self.state.status = Status::Exited;
         }
         self.save();
         if self.state.oom_killed {
-            self.tell("oom", &[]);
+            self.emit_event("oom", &[]);
         }
         let (exit_code, seconds) = (exit_code.to_string(), life.began.elapsed().as_secs().to_string());
-        self.tell("die", &[("exitCode", &exit_code), ("execDuration", &seconds)]);
+        self.emit_event("die", &[("exitCode", &exit_code), ("execDuration", &seconds)]);
     }
 
     /// Gives back what the container had of the kernel and the network. How it ended is on record already.
@@ -55,14 +55,14 @@ impl Shim {
         // Its sockets hold the container's network namespace, whose links would outlive it.
         self.dns = None;
         // The next container to start checks that the ports are free.
-        self.ports.let_go();
+        self.ports.release();
         // A client notified of the exit must find the complete log.
         self.output.log.close();
         if self.state.status.is_active() {
             self.state.status = Status::Exited;
             self.save();
         }
-        if let Err(error) = self.give_back() {
+        if let Err(error) = self.release_resources() {
             tracing::error!(container.id = %self.place.id, error = %DisplayChain(&error), "cannot fully tear down the container");
         }
         if self.place.paths.record().exists() {
@@ -70,21 +70,21 @@ impl Shim {
             // Not synced: after a power cut, a stale shim entry means the same.
             let written = self.store(Durability::Whole);
             if written.is_err() {
-                self.told(self.leave_word(shim));
+                self.log_write_error(self.write_fallback_exit_state(shim));
             }
-            self.told(written);
+            self.log_write_error(written);
         }
     }
 
     /// Writes the exit state to a fallback file. Without it, a dead shim and a state of running would look like a kill.
-    fn leave_word(&self, shim: Option<ProcessId>) -> Result<()> {
-        let directory = self.place.roots.ended();
+    fn write_fallback_exit_state(&self, shim: Option<ProcessId>) -> Result<()> {
+        let directory = self.place.roots.fallback_exit_dir();
         files::make_directory(&directory)?;
-        files::store_for_now(&directory.join(&self.place.id), &ContainerState { shim, ..self.state.clone() })
+        files::store_volatile(&directory.join(&self.place.id), &ContainerState { shim, ..self.state.clone() })
     }
 
     /// In the mount namespace of its starter: what is mounted for the container is mounted there.
-    fn give_back(&self) -> Result<()> {
+    fn release_resources(&self) -> Result<()> {
         let place = &self.place;
         // That is refused to a process that shares this with others, as with a thread that is still about to end.
         unshare(CloneFlags::CLONE_FS)
@@ -95,12 +95,12 @@ impl Shim {
     }
 
     /// Tells everyone how it ended, and waits a little for them to read it.
-    pub(super) fn say_farewell(&mut self) {
-        self.clients.admit();
+    pub(super) fn notify_clients_of_exit(&mut self) {
+        self.clients.accept_pending();
         let payload = serde_json::to_vec(&Ended { exit_code: self.state.exit_code }).unwrap_or_default();
         for index in self.clients.indices() {
             self.on_client(index);
-            self.clients.at(index).finish(kind::ENDED, &payload);
+            self.clients.client_mut(index).finish(kind::ENDED, &payload);
         }
         self.clients.flush();
     }

@@ -7,7 +7,7 @@ use nix::poll::{PollFlags, PollTimeout};
 use skep_net::dns::Server;
 
 use super::Shim;
-use super::poll::{Source, Watched};
+use super::poll::{EventSource, PollSet};
 use super::prober::Prober;
 use super::run_state::Phase;
 use crate::launch::Launch;
@@ -17,39 +17,39 @@ use crate::{files, kernel};
 
 impl Shim {
     /// Supervises the container until its last run has ended.
-    pub(super) fn mind(&mut self) {
+    pub(super) fn run_event_loop(&mut self) {
         loop {
-            for (source, events) in self.wait() {
+            for (source, events) in self.poll_events() {
                 self.handle(source, events);
             }
             self.clients.drop_gone();
-            if self.on_time() {
+            if self.on_timers() {
                 return;
             }
         }
     }
 
     /// Waits for something to happen.
-    fn wait(&mut self) -> Vec<(Source, PollFlags)> {
+    fn poll_events(&mut self) -> Vec<(EventSource, PollFlags)> {
         let trims = self.trim_at.take_if(|at| *at <= Instant::now()).is_some();
-        let mut watched = Watched::default();
-        watched.add(Source::Signals, Some(self.signals.as_fd()), PollFlags::POLLIN);
-        watched.add(Source::Listener, Some(self.clients.listener()), PollFlags::POLLIN);
-        let life = self.phase.life();
+        let mut watched = PollSet::default();
+        watched.add(EventSource::Signals, Some(self.signals.as_fd()), PollFlags::POLLIN);
+        watched.add(EventSource::Listener, Some(self.clients.listener()), PollFlags::POLLIN);
+        let life = self.phase.current_run();
         if let Some(life) = life {
-            if !self.output.holds_up(&self.clients) {
+            if !self.output.has_backpressure(&self.clients) {
                 for stream in [LogStream::Stdout, LogStream::Stderr] {
-                    watched.add(Source::Output(stream), life.ends.output(stream), PollFlags::POLLIN);
+                    watched.add(EventSource::Output(stream), life.ends.output(stream), PollFlags::POLLIN);
                 }
             }
-            watched.add(Source::Input, life.ends.waiting_input(), PollFlags::POLLOUT);
-            watched.add(Source::Probe, life.prober.as_ref().and_then(Prober::output), PollFlags::POLLIN);
+            watched.add(EventSource::Input, life.ends.waiting_input(), PollFlags::POLLOUT);
+            watched.add(EventSource::Probe, life.prober.as_ref().and_then(Prober::output), PollFlags::POLLIN);
         }
-        watched.add(Source::Log, self.output.log.waits_for(), PollFlags::POLLOUT);
-        watched.add(Source::Dns, self.dns.as_ref().map(AsFd::as_fd), PollFlags::POLLIN);
-        watched.add(Source::Ports, self.ports.end(), PollFlags::POLLIN);
-        watched.add(Source::Door, self.ports.client(), PollFlags::POLLIN);
-        watched.add(Source::Lease, self.lease.as_ref().map(AsFd::as_fd), PollFlags::POLLIN);
+        watched.add(EventSource::Log, self.output.log.blocked_on(), PollFlags::POLLOUT);
+        watched.add(EventSource::Dns, self.dns.as_ref().map(AsFd::as_fd), PollFlags::POLLIN);
+        watched.add(EventSource::Ports, self.ports.proxy_exit_fd(), PollFlags::POLLIN);
+        watched.add(EventSource::Door, self.ports.pending_client_fd(), PollFlags::POLLIN);
+        watched.add(EventSource::Lease, self.lease.as_ref().map(AsFd::as_fd), PollFlags::POLLIN);
         let input_is_full = life.is_some_and(|life| life.ends.input_is_full());
         for (index, client) in self.clients.iter().enumerate() {
             let mut flags = PollFlags::empty();
@@ -59,7 +59,7 @@ impl Shim {
             if client.has_output() {
                 flags |= PollFlags::POLLOUT;
             }
-            watched.add(Source::Client(index), Some(client.as_fd()), flags);
+            watched.add(EventSource::Client(index), Some(client.as_fd()), flags);
         }
         let timeout = match self.deadline() {
             None => PollTimeout::NONE,
@@ -89,25 +89,27 @@ impl Shim {
         of_phase.into_iter().chain(of_helpers).flatten().min()
     }
 
-    fn handle(&mut self, source: Source, events: PollFlags) {
+    fn handle(&mut self, source: EventSource, events: PollFlags) {
         match source {
-            Source::Signals => self.on_signals(),
-            Source::Listener => self.clients.admit(),
-            Source::Output(stream) => {
-                if let Some(life) = self.phase.life_mut() {
-                    self.output.pass(stream, &mut life.ends, &mut self.clients);
+            EventSource::Signals => self.on_signals(),
+            EventSource::Listener => self.clients.accept_pending(),
+            EventSource::Output(stream) => {
+                if let Some(life) = self.phase.current_run_mut() {
+                    self.output.forward(stream, &mut life.ends, &mut self.clients);
                 }
             }
-            Source::Log => self.output.log.flush(),
-            Source::Input => _ = self.phase.life_mut().map(|life| life.ends.flush()),
-            Source::Probe => _ = self.phase.life_mut().and_then(|life| life.prober.as_mut()).map(Prober::read),
-            Source::Dns => _ = self.dns.as_mut().map(|dns| dns.run(Instant::now())),
-            Source::Ports => self.ports.on_end(&self.place),
-            Source::Door => self.ports.start(&self.place),
-            Source::Lease => self.on_lease_over(),
-            Source::Client(index) => {
+            EventSource::Log => self.output.log.flush(),
+            EventSource::Input => _ = self.phase.current_run_mut().map(|life| life.ends.flush()),
+            EventSource::Probe => {
+                _ = self.phase.current_run_mut().and_then(|life| life.prober.as_mut()).map(Prober::read)
+            }
+            EventSource::Dns => _ = self.dns.as_mut().map(|dns| dns.run(Instant::now())),
+            EventSource::Ports => self.ports.on_proxy_exit(&self.place),
+            EventSource::Door => self.ports.start_proxy(&self.place),
+            EventSource::Lease => self.on_lease_expired(),
+            EventSource::Client(index) => {
                 if events.contains(PollFlags::POLLOUT) {
-                    self.clients.at(index).flush();
+                    self.clients.client_mut(index).flush();
                 }
                 if events.intersects(PollFlags::POLLIN | PollFlags::POLLHUP | PollFlags::POLLERR) {
                     self.on_client(index);
@@ -117,9 +119,9 @@ impl Shim {
     }
 
     /// Handles expired timers; true when the last run has ended.
-    fn on_time(&mut self) -> bool {
+    fn on_timers(&mut self) -> bool {
         let now = Instant::now();
-        if let Some(life) = self.phase.life_mut()
+        if let Some(life) = self.phase.current_run_mut()
             && life.kill_at.is_some_and(|at| now >= at)
         {
             life.kill_at = None;
@@ -130,21 +132,21 @@ impl Shim {
         {
             dns.run(now);
         }
-        self.ports.listen_again(&self.place, now);
+        self.ports.restart_proxy_if_due(&self.place, now);
         if self.state.status == Status::Running {
             self.probe(now);
         }
         match self.phase {
             Phase::Running(_) => false,
             Phase::Between(_) if self.is_ending() => true,
-            Phase::Between(next) => now >= next && !self.begin_again(),
+            Phase::Between(next) => now >= next && !self.restart_run(),
             Phase::Beginning | Phase::Over => true,
         }
     }
 
     /// Begins a probe that is due, and ends one that takes too long.
     fn probe(&mut self, now: Instant) {
-        let Some(life) = self.phase.life_mut() else { return };
+        let Some(life) = self.phase.current_run_mut() else { return };
         let Some(prober) = &mut life.prober else { return };
         prober.expire(now);
         if !prober.is_due(now) {
@@ -152,7 +154,7 @@ impl Shim {
         }
         // Read anew each time: it is large, and rarely needed.
         let Ok(launch) = Launch::load(&self.place.paths) else { return };
-        let result = prober.begin(&launch.container, life.init);
+        let result = prober.start_probe(&launch.container, life.init);
         self.trim_at = Some(now);
         if let Some(result) = result {
             self.on_probe(result);
@@ -161,16 +163,16 @@ impl Shim {
 
     /// A probe has ended.
     pub(super) fn on_probe(&mut self, result: HealthResult) {
-        let (Some(life), Some(health)) = (self.phase.life_mut(), self.state.health.as_mut()) else { return };
+        let (Some(life), Some(health)) = (self.phase.current_run_mut(), self.state.health.as_mut()) else { return };
         let Some(prober) = &mut life.prober else { return };
         let uptime = life.began.elapsed();
         let changed = health.record(&prober.check, result, uptime).then_some(health.status);
         prober.next = Instant::now() + health.next_probe(&prober.check, uptime);
-        let written = files::store_for_now(&self.place.paths.health(), health);
-        self.told(written);
+        let written = files::store_volatile(&self.place.paths.health(), health);
+        self.log_write_error(written);
         if let Some(status) = changed {
-            self.save_soon();
-            self.tell(&format!("health_status: {}", status.as_str()), &[]);
+            self.save_unsynced();
+            self.emit_event(&format!("health_status: {}", status.as_str()), &[]);
         }
     }
 }

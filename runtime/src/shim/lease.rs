@@ -46,13 +46,13 @@ impl Shim {
         self.lease = until_ms.map(Lease::until).transpose().map_err(Error::system("timerfd"))?;
         if self.state.leased != self.lease.is_some() {
             self.state.leased = self.lease.is_some();
-            self.save_soon();
+            self.save_unsynced();
         }
         Ok(())
     }
 
     /// The time is over.
-    pub(super) fn on_lease_over(&mut self) {
+    pub(super) fn on_lease_expired(&mut self) {
         self.lease = None;
         if self.is_ending() {
             return;

@@ -8,120 +8,120 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use super::Place;
+use super::ShimContext;
 use crate::error::{Error, Result};
 use crate::kernel::helper::Helper;
 use crate::kernel::process;
 use crate::logs::LogStream;
 use crate::logs::entry::{Format, LogEntry};
 use crate::logs::file::LogFile;
-use crate::logs::lines::Lines;
-use crate::logs::remote::FAREWELL;
+use crate::logs::lines::LineSplitter;
+use crate::logs::remote::DRAIN_TIMEOUT;
 use crate::logs::settings::LogSettings;
 
 /// Bytes of pending lines above which the container blocks.
-const BEHIND: usize = 64 << 10;
+const BACKPRESSURE_THRESHOLD: usize = 64 << 10;
 /// How long the log process may take to report whether it can send.
-const BEGINNING: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Minimum time between attempts to respawn a killed log process.
-const ANEW: Duration = Duration::from_secs(1);
+const RESPAWN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the end of a container waits for files to be compressed, so that no other one outgrows its size.
-const COMPRESSING: Duration = Duration::from_secs(5);
+const COMPRESSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why lines are missing with `mode=non-blocking`, and where `skep __log` was killed.
-const FASTER: &str = "they came faster than the log took them";
-const KILLED: &str = "the process that keeps the log was killed";
+const REASON_BUFFER_FULL: &str = "they came faster than the log took them";
+const REASON_PROCESS_KILLED: &str = "the process that keeps the log was killed";
 
 /// Turns output into lines of the log.
 pub(super) struct Log {
-    lines: Lines,
-    keeper: Keeper,
+    lines: LineSplitter,
+    keeper: LogSink,
 }
 
 /// Where the lines go.
-enum Keeper {
+enum LogSink {
     Nobody,
     /// This process.
     Here(LogFile),
-    There(Box<Passage>),
+    There(Box<LogProcess>),
 }
 
 impl Log {
-    pub(super) fn new(settings: &LogSettings, place: &Place) -> Self {
-        let keeper = match settings.kept() {
-            _ if settings.needs_another() => Keeper::There(Box::new(Passage::new(settings, place))),
-            Some(kept) => Keeper::Here(LogFile::new(kept)),
-            None => Keeper::Nobody,
+    pub(super) fn new(settings: &LogSettings, place: &ShimContext) -> Self {
+        let keeper = match settings.file_settings() {
+            _ if settings.needs_log_process() => LogSink::There(Box::new(LogProcess::new(settings, place))),
+            Some(kept) => LogSink::Here(LogFile::new(kept)),
+            None => LogSink::Nobody,
         };
-        Self { lines: Lines::default(), keeper }
+        Self { lines: LineSplitter::default(), keeper }
     }
 
     /// Starts the log process, if one is needed.
     ///
     /// # Errors
     /// [`Error::LogDriver`]: the collector is unreachable.
-    pub(super) fn begin(&mut self) -> Result<()> {
+    pub(super) fn start(&mut self) -> Result<()> {
         match &mut self.keeper {
-            Keeper::There(passage) => passage.begin(),
-            Keeper::Here(_) | Keeper::Nobody => Ok(()),
+            LogSink::There(passage) => passage.start(),
+            LogSink::Here(_) | LogSink::Nobody => Ok(()),
         }
     }
 
     /// Takes output of one stream.
     pub(super) fn write(&mut self, stream: LogStream, bytes: &[u8]) {
         let Self { lines, keeper } = self;
-        if !matches!(keeper, Keeper::Nobody) {
-            lines.take(stream, bytes, |line| keeper.keep(stream, line));
+        if !matches!(keeper, LogSink::Nobody) {
+            lines.feed(stream, bytes, |line| keeper.write_line(stream, line));
         }
     }
 
     /// Writes what has no end of line; the container has ended.
     pub(super) fn finish(&mut self) {
         let Self { lines, keeper } = self;
-        lines.finish(|stream, line| keeper.keep(stream, line));
-        if let Keeper::Here(file) = keeper {
-            file.rest(COMPRESSING);
+        lines.finish(|stream, line| keeper.write_line(stream, line));
+        if let LogSink::Here(file) = keeper {
+            file.flush_at_exit(COMPRESSION_TIMEOUT);
         }
     }
 
     /// Whether the container has to wait for its log.
     pub(super) fn is_behind(&self) -> bool {
         match &self.keeper {
-            Keeper::There(passage) => passage.room.is_none() && passage.waiting.len() > BEHIND,
-            Keeper::Here(file) => file.waits_for().is_some(),
-            Keeper::Nobody => false,
+            LogSink::There(passage) => passage.room.is_none() && passage.waiting.len() > BACKPRESSURE_THRESHOLD,
+            LogSink::Here(file) => file.blocked_on().is_some(),
+            LogSink::Nobody => false,
         }
     }
 
     /// The other process, if lines wait for it: it takes more, or has ended.
-    pub(super) fn waits_for(&self) -> Option<BorrowedFd<'_>> {
+    pub(super) fn blocked_on(&self) -> Option<BorrowedFd<'_>> {
         match &self.keeper {
-            Keeper::There(passage) if !passage.waiting.is_empty() => passage.socket.as_ref().map(AsFd::as_fd),
-            Keeper::Here(file) => file.waits_for(),
-            Keeper::There(_) | Keeper::Nobody => None,
+            LogSink::There(passage) if !passage.waiting.is_empty() => passage.socket.as_ref().map(AsFd::as_fd),
+            LogSink::Here(file) => file.blocked_on(),
+            LogSink::There(_) | LogSink::Nobody => None,
         }
     }
 
-    /// Passes on what waits for the process of [`Self::waits_for`], from which something was heard.
+    /// Passes on what waits for the process of [`Self::blocked_on`], from which something was heard.
     pub(super) fn flush(&mut self) {
         match &mut self.keeper {
-            Keeper::There(passage) => passage.flush(),
-            Keeper::Here(file) => file.go_on(),
-            Keeper::Nobody => {}
+            LogSink::There(passage) => passage.flush(),
+            LogSink::Here(file) => file.resume_after_compression(),
+            LogSink::Nobody => {}
         }
     }
 
     /// Lets the other process end, once it has taken care of everything; it has some time for that.
     pub(super) fn close(&mut self) {
-        if let Keeper::There(passage) = &mut self.keeper {
+        if let LogSink::There(passage) = &mut self.keeper {
             passage.close();
         }
     }
 }
 
-impl Keeper {
-    fn keep(&mut self, stream: LogStream, line: &[u8]) {
+impl LogSink {
+    fn write_line(&mut self, stream: LogStream, line: &[u8]) {
         match self {
             Self::Nobody => {}
             Self::Here(file) => file.write(process::now(), stream, line),
@@ -131,7 +131,7 @@ impl Keeper {
 }
 
 /// The connection to `skep __log`. Its buffer is bounded, either by blocking the container or by dropping lines.
-struct Passage {
+struct LogProcess {
     /// The arguments that identify the container.
     arguments: Vec<std::ffi::OsString>,
     /// `None` where there is no such process.
@@ -145,9 +145,9 @@ struct Passage {
     why: &'static str,
 }
 
-impl Passage {
-    fn new(settings: &LogSettings, place: &Place) -> Self {
-        let Place { roots, id, .. } = place;
+impl LogProcess {
+    fn new(settings: &LogSettings, place: &ShimContext) -> Self {
+        let ShimContext { roots, id, .. } = place;
         let arguments = vec![
             "__log".into(),
             roots.root.clone().into(),
@@ -156,10 +156,18 @@ impl Passage {
             id.clone().into(),
         ];
         let room = settings.buffer.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
-        Self { arguments, socket: None, began: Instant::now(), waiting: Vec::new(), room, lost: 0, why: FASTER }
+        Self {
+            arguments,
+            socket: None,
+            began: Instant::now(),
+            waiting: Vec::new(),
+            room,
+            lost: 0,
+            why: REASON_BUFFER_FULL,
+        }
     }
 
-    fn begin(&mut self) -> Result<()> {
+    fn start(&mut self) -> Result<()> {
         if self.socket.is_some() {
             return Ok(());
         }
@@ -167,7 +175,7 @@ impl Passage {
         let socket = self.spawn("first").map_err(|error| refused(error.to_string()))?;
         let mut answer = String::new();
         let read =
-            socket.set_read_timeout(Some(BEGINNING)).and_then(|()| BufReader::new(&socket).read_line(&mut answer));
+            socket.set_read_timeout(Some(START_TIMEOUT)).and_then(|()| BufReader::new(&socket).read_line(&mut answer));
         match (read, answer.trim_end()) {
             (Ok(1..), "") => {}
             (Ok(0), _) => return Err(refused("the log process was killed".to_owned())),
@@ -188,24 +196,24 @@ impl Passage {
     }
 
     fn push(&mut self, stream: LogStream, line: &[u8]) {
-        if self.socket.is_none() && !self.begin_anew() {
-            return self.lose(1, KILLED);
+        if self.socket.is_none() && !self.respawn() {
+            return self.count_lost(1, REASON_PROCESS_KILLED);
         }
         if self.room.is_some_and(|room| !self.waiting.is_empty() && self.waiting.len() + line.len() > room) {
-            return self.lose(1, FASTER);
+            return self.count_lost(1, REASON_BUFFER_FULL);
         }
-        self.tell_missing();
+        self.report_lost_lines();
         Format::Plain.write(&mut self.waiting, process::now(), stream, line, "");
         self.flush();
     }
 
-    fn lose(&mut self, count: u64, why: &'static str) {
+    fn count_lost(&mut self, count: u64, why: &'static str) {
         self.lost += count;
         self.why = why;
     }
 
     /// Says where lines are missing, if any are.
-    fn tell_missing(&mut self) {
+    fn report_lost_lines(&mut self) {
         if self.lost > 0 {
             let missing = LogEntry::missing(process::now(), self.lost, self.why);
             Format::Plain.write(&mut self.waiting, missing.time, missing.stream, &missing.line, "");
@@ -214,8 +222,8 @@ impl Passage {
     }
 
     /// Replaces a killed log process, rate-limited.
-    fn begin_anew(&mut self) -> bool {
-        if self.began.elapsed() < ANEW {
+    fn respawn(&mut self) -> bool {
+        if self.began.elapsed() < RESPAWN_INTERVAL {
             return false;
         }
         let socket = self.spawn("again").ok();
@@ -234,7 +242,7 @@ impl Passage {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 Err(_) => {
                     let lines = self.waiting[sent..].iter().filter(|byte| **byte == b'\n').count();
-                    self.lose(lines as u64, KILLED);
+                    self.count_lost(lines as u64, REASON_PROCESS_KILLED);
                     (self.socket, sent) = (None, self.waiting.len());
                 }
             }
@@ -247,14 +255,14 @@ impl Passage {
 
     fn close(&mut self) {
         let Some(mut socket) = self.socket.take() else { return };
-        self.tell_missing();
+        self.report_lost_lines();
         let sent = socket
             .set_nonblocking(false)
-            .and_then(|()| socket.set_write_timeout(Some(FAREWELL)))
+            .and_then(|()| socket.set_write_timeout(Some(DRAIN_TIMEOUT)))
             .and_then(|()| socket.write_all(&self.waiting))
             .and_then(|()| socket.shutdown(std::net::Shutdown::Write));
         self.waiting = Vec::new();
-        if sent.is_ok() && socket.set_read_timeout(Some(FAREWELL)).is_ok() {
+        if sent.is_ok() && socket.set_read_timeout(Some(DRAIN_TIMEOUT)).is_ok() {
             // It ends when the other process does.
             socket.read_to_end(&mut Vec::new()).ok();
         }

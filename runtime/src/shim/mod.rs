@@ -52,12 +52,12 @@ use self::clients::Clients;
 use self::lease::Lease;
 use self::output::Output;
 use self::ports::Ports;
-use self::run_state::{Phase, Rules};
-use self::start_request::Given;
+use self::run_state::{Phase, SupervisionSettings};
+use self::start_request::StartInputs;
 use crate::error::{Error, Result};
 use crate::events::Journal;
 use crate::files::{self, Durability};
-use crate::kernel::secret_files::Handed;
+use crate::kernel::secret_files::ContentsMemfd;
 use crate::kernel::{self, MountKind, Namespace, Shm, cgroup, inherited, process};
 use crate::launch::Launch;
 use crate::records::config;
@@ -73,7 +73,7 @@ use crate::streams::early_attach;
 const OOM_SCORE: i32 = -998;
 
 /// The container that a shim supervises, and its paths.
-struct Place {
+struct ShimContext {
     roots: Roots,
     paths: ContainerPaths,
     id: String,
@@ -83,8 +83,8 @@ struct Place {
 
 /// A shim at work.
 struct Shim {
-    place: Place,
-    rules: Rules,
+    place: ShimContext,
+    rules: SupervisionSettings,
     /// What state.json says, or is about to.
     state: ContainerState,
     phase: Phase,
@@ -107,15 +107,15 @@ struct Shim {
     /// `None`: the container runs for as long as it likes.
     lease: Option<Lease>,
     /// The contents of the container's in-memory files, for every run.
-    files: Handed,
+    files: ContentsMemfd,
 }
 
 /// Runs a shim; the result is the process' exit code.
 pub(crate) fn main(roots: Roots, id: String) -> i32 {
     let Ok(starter) = std::io::stdin().as_fd().try_clone_to_owned() else { return 125 };
     let mut starter = UnixStream::from(starter);
-    if let Err(error) = part(&starter) {
-        start_request::report(&mut starter, &start_request::failed(&error));
+    if let Err(error) = detach_from_starter(&starter) {
+        start_request::report(&mut starter, &start_request::failure_report(&error));
         return 125;
     }
     let report = starter.try_clone();
@@ -123,7 +123,7 @@ pub(crate) fn main(roots: Roots, id: String) -> i32 {
         Ok(()) => 0,
         Err(error) => {
             if let Ok(mut starter) = report {
-                start_request::report(&mut starter, &start_request::failed(&error));
+                start_request::report(&mut starter, &start_request::failure_report(&error));
             }
             125
         }
@@ -131,9 +131,9 @@ pub(crate) fn main(roots: Roots, id: String) -> i32 {
 }
 
 /// Detaches this process from what it inherited from its starter; it is already an orphan.
-fn part(starter: &UnixStream) -> Result<()> {
+fn detach_from_starter(starter: &UnixStream) -> Result<()> {
     kernel::prepare_process()?;
-    inherited::leave_caller(c"skep-shim", starter.as_fd())?;
+    inherited::detach_from_caller(c"skep-shim", starter.as_fd())?;
     nix::sys::prctl::set_child_subreaper(true)
         .map_err(|errno| Error::system("prctl(PR_SET_CHILD_SUBREAPER)")(errno.into()))?;
     // Out of memory, the host should kill a container's program and leave the shim to report it. This needs a
@@ -143,13 +143,13 @@ fn part(starter: &UnixStream) -> Result<()> {
 }
 
 /// The shim's main function, once it has received its start request.
-fn run(given: Given) -> Result<()> {
-    let Given { place, mut starter, order, first_client, dns, files, lock } = given;
+fn run(given: StartInputs) -> Result<()> {
+    let StartInputs { place, mut starter, order, first_client, dns, files, lock } = given;
     let signals = signals::block()?;
     let launch = Launch::load(&place.paths)?;
-    let presence = Presence::keep(&place.roots.run_root)?;
-    shim_log::keep(&place.roots.root);
-    cgroup::leave_callers(&place.roots.cgroup_parent, &rootless::attendants(&place.roots));
+    let presence = Presence::acquire(&place.roots.run_root)?;
+    shim_log::init(&place.roots.root);
+    cgroup::move_to_shim_cgroup(&place.roots.cgroup_parent, &rootless::support_pids(&place.roots));
     let sources = launch.container.mounts.iter().filter_map(|mount| match &mount.kind {
         MountKind::Bind { source, .. } => Some(source.as_path()),
         MountKind::Image { .. } | MountKind::Tmpfs { .. } => None,
@@ -159,20 +159,20 @@ fn run(given: Given) -> Result<()> {
         Shm::Private(_) | Shm::Missing => None,
     };
     namespaces::release(own_network(&launch), &place.roots, sources.chain(shared_memory));
-    let state = enter_name(&place.paths, order.restarted)?;
+    let state = register_shim(&place.paths, order.restarted)?;
     // Under the lock: a client that comes later finds a running container.
-    let waiting = early_attach::call(&place.roots, &place.id);
+    let waiting = early_attach::connect_waiting_clients(&place.roots, &place.id);
     drop(lock);
     let clients = Clients::listen(&place.paths)?;
     let mut shim = Shim {
-        rules: Rules::of(&launch),
+        rules: SupervisionSettings::from_launch(&launch),
         phase: Phase::Beginning,
         backoff: Backoff::default(),
         going_down: false,
         is_being_removed: false,
         trim_at: None,
         output: Output::new(&launch.log, &place),
-        dns: launch.dns.as_ref().zip(dns).and_then(|(settings, sockets)| start::name_server(settings, sockets)),
+        dns: launch.dns.as_ref().zip(dns).and_then(|(settings, sockets)| start::start_dns_server(settings, sockets)),
         ports: Ports::default(),
         _presence: presence,
         lease: order.lease_until_ms.map(Lease::until).transpose().map_err(Error::system("timerfd"))?,
@@ -182,16 +182,16 @@ fn run(given: Given) -> Result<()> {
         signals,
         clients,
     };
-    let published = shim.ports.take(&shim.place, &launch.ports, &launch.ipv4_ports);
-    if let Some(index) = first_client.and_then(|stream| shim.clients.admit_first(stream)) {
+    let published = shim.ports.reserve(&shim.place, &launch.ports, &launch.ipv4_ports);
+    if let Some(index) = first_client.and_then(|stream| shim.clients.add_first_client(stream)) {
         // What it came for is there already: no output is to be missed.
         shim.on_client(index);
     }
-    shim.admit_waiting(waiting);
-    match published.and_then(|()| shim.begin(launch)) {
+    shim.add_early_clients(waiting);
+    match published.and_then(|()| shim.start_run(launch)) {
         Ok(warnings) => start_request::report(&mut starter, &StartReport::Started { warnings }),
         Err(error) => {
-            let (message, exit_code) = shim.not_begun(&error);
+            let (message, exit_code) = shim.record_start_failure(&error);
             shim.save();
             shim.tear_down();
             start_request::report(&mut starter, &StartReport::Failed { message, exit_code });
@@ -200,10 +200,10 @@ fn run(given: Given) -> Result<()> {
     }
     drop(starter);
     // Every list asks whether it lives.
-    let _asked_often = process::own_descriptor();
-    shim.mind();
+    let _asked_often = process::own_pidfd();
+    shim.run_event_loop();
     shim.tear_down();
-    shim.say_farewell();
+    shim.notify_clients_of_exit();
     Ok(())
 }
 
@@ -216,7 +216,7 @@ fn own_network(launch: &Launch) -> Option<&Path> {
 }
 
 /// Records this shim in state.json: from here on it owns the container's state.
-fn enter_name(paths: &ContainerPaths, restarted: bool) -> Result<ContainerState> {
+fn register_shim(paths: &ContainerPaths, restarted: bool) -> Result<ContainerState> {
     let before: ContainerState = files::load(&paths.state())?.unwrap_or_default();
     let state = ContainerState {
         version: config::VERSION,
@@ -236,12 +236,12 @@ fn enter_name(paths: &ContainerPaths, restarted: bool) -> Result<ContainerState>
 impl Shim {
     /// Writes state.json. That it cannot be written must not end the container.
     fn save(&self) {
-        self.told(self.store(Durability::Durable));
+        self.log_write_error(self.store(Durability::Durable));
     }
 
     /// As [`Self::save`], but a power cut may bring back what state.json said before.
-    fn save_soon(&self) {
-        self.told(self.store(Durability::Whole));
+    fn save_unsynced(&self) {
+        self.log_write_error(self.store(Durability::Whole));
     }
 
     /// Skips the disk sync for a container that is removed on exit: it is also removed after a power cut, whatever its
@@ -251,15 +251,15 @@ impl Shim {
         self.state.store(&self.place.paths, if is_passing { Durability::Volatile } else { durability })
     }
 
-    fn told(&self, written: Result<()>) {
+    fn log_write_error(&self, written: Result<()>) {
         if let Err(error) = written {
             tracing::error!(container.id = %self.place.id, %error, "cannot write the container's state");
         }
     }
 
     /// Writes a container event to the journal.
-    fn tell(&self, action: &str, more: &[(&str, &str)]) {
-        Journal::new(&self.place.roots).container_at(&self.place.paths, action, more);
+    fn emit_event(&self, action: &str, more: &[(&str, &str)]) {
+        Journal::new(&self.place.roots).container_from_disk(&self.place.paths, action, more);
     }
 
     /// Whether the container must not be restarted.

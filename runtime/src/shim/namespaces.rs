@@ -21,7 +21,7 @@ use crate::records::roots::{Roots, SHARED_MEMORY};
 /// Unmounts every bound namespace but `own`, and all volumes and shared memory but what is in one of the directories `used`.
 pub(super) fn release<'a>(own: Option<&Path>, roots: &Roots, used: impl Iterator<Item = &'a Path>) {
     let namespaces = NetPaths::new(&roots.root, &roots.run_root).namespaces();
-    if let Err(error) = release_together(own, &namespaces) {
+    if let Err(error) = release_netns_directory(own, &namespaces) {
         tracing::warn!(%error, "cannot remount the container's network namespace");
     }
     let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
@@ -30,7 +30,9 @@ pub(super) fn release<'a>(own: Option<&Path>, roots: &Roots, used: impl Iterator
     let (own, used) = (own.map(plain), used.map(plain).collect::<Vec<_>>());
     let (volumes, containers) = (plain(&roots.volumes()), plain(&roots.run_containers()));
     let is_used = |path: &Path| used.iter().any(|used| path.starts_with(used));
-    for path in passing(&table, &volumes, &containers).filter(|path| Some(path) != own.as_ref() && !is_used(path)) {
+    for path in
+        releasable_mounts(&table, &volumes, &containers).filter(|path| Some(path) != own.as_ref() && !is_used(path))
+    {
         if let Err(errno) = umount2(&path, MntFlags::MNT_DETACH) {
             tracing::debug!(path = %path.display(), %errno, "cannot unmount another container's mount");
         }
@@ -38,7 +40,7 @@ pub(super) fn release<'a>(own: Option<&Path>, roots: &Roots, used: impl Iterator
 }
 
 /// Unmounts the directory of namespaces with all that is mounted in it, and mounts `own` again.
-fn release_together(own: Option<&Path>, directory: &Path) -> io::Result<()> {
+fn release_netns_directory(own: Option<&Path>, directory: &Path) -> io::Result<()> {
     let own = own.filter(|path| path.starts_with(directory));
     let own = own.map(|path| Ok::<_, io::Error>((path, File::open(path)?))).transpose()?;
     if umount2(directory, MntFlags::MNT_DETACH).is_err() {
@@ -51,7 +53,7 @@ fn release_together(own: Option<&Path>, directory: &Path) -> io::Result<()> {
 
 /// Mounts at `path` the namespace that is there among the starter's `mounts`, if the one of before is gone: the container whose
 /// network this one is on has been started again.
-pub(super) fn renew(path: &Path, mounts: &OwnedFd) -> io::Result<()> {
+pub(super) fn rebind_netns(path: &Path, mounts: &OwnedFd) -> io::Result<()> {
     if statfs(path)?.filesystem_type() == NSFS_MAGIC {
         return Ok(());
     }
@@ -75,7 +77,11 @@ fn bind(namespace: &File, path: &Path) -> io::Result<()> {
 
 /// Mount points below `volumes`, shared memory below `containers`, and the mount points of the file system that namespaces are
 /// files of, from proc_pid_mountinfo(5).
-fn passing<'a>(table: &'a str, volumes: &'a Path, containers: &'a Path) -> impl Iterator<Item = PathBuf> + 'a {
+fn releasable_mounts<'a>(
+    table: &'a str,
+    volumes: &'a Path,
+    containers: &'a Path,
+) -> impl Iterator<Item = PathBuf> + 'a {
     table.lines().filter_map(move |line| {
         let (mount, kind) = line.split_once(" - ")?;
         let path = PathBuf::from(unescape(mount.split(' ').nth(4)?));
@@ -98,7 +104,7 @@ mod tests {
                      93 92 0:9 / /volumes/v/_data rw - tmpfs tmpfs rw\n\
                      94 22 0:10 / /run/c/a/shm rw - tmpfs shm rw\n\
                      95 22 0:11 / /run/c/a/rootfs rw - overlay overlay rw\n";
-        let found: Vec<PathBuf> = passing(table, Path::new("/volumes"), Path::new("/run/c")).collect();
+        let found: Vec<PathBuf> = releasable_mounts(table, Path::new("/volumes"), Path::new("/run/c")).collect();
         let expected = ["/run/skep/netns/a b", "/run/skep/netns/c", "/volumes/v/_data", "/run/c/a/shm"];
         assert_eq!(found, expected.map(PathBuf::from));
     }

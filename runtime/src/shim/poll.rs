@@ -8,7 +8,7 @@ use crate::logs::LogStream;
 
 /// Where something happens.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Source {
+pub(super) enum EventSource {
     /// A signal came.
     Signals,
     /// A client connects.
@@ -35,14 +35,14 @@ pub(super) enum Source {
 
 /// What one poll(2) waits for.
 #[derive(Default)]
-pub(super) struct Watched<'a> {
-    sources: Vec<Source>,
+pub(super) struct PollSet<'a> {
+    sources: Vec<EventSource>,
     fds: Vec<PollFd<'a>>,
 }
 
-impl<'a> Watched<'a> {
+impl<'a> PollSet<'a> {
     /// Waits for this, too, if it is there.
-    pub(super) fn add(&mut self, source: Source, fd: Option<BorrowedFd<'a>>, flags: PollFlags) {
+    pub(super) fn add(&mut self, source: EventSource, fd: Option<BorrowedFd<'a>>, flags: PollFlags) {
         if let Some(fd) = fd {
             self.sources.push(source);
             self.fds.push(PollFd::new(fd, flags));
@@ -50,7 +50,7 @@ impl<'a> Watched<'a> {
     }
 
     /// Waits; returns what happened.
-    pub(super) fn poll(mut self, timeout: PollTimeout) -> Vec<(Source, PollFlags)> {
+    pub(super) fn poll(mut self, timeout: PollTimeout) -> Vec<(EventSource, PollFlags)> {
         if poll(&mut self.fds, timeout).is_err() {
             return Vec::new();
         }

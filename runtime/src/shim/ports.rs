@@ -11,9 +11,9 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns};
-use skep_net::{Doors, HeldPorts, HostPort, Net, NetPaths, SandboxId};
+use skep_net::{HeldPorts, HostPort, Ipv6Listeners, Net, NetPaths, SandboxId};
 
-use super::Place;
+use super::ShimContext;
 use crate::error::{Error, Result};
 use crate::error_chain::DisplayChain;
 use crate::kernel::descriptors;
@@ -27,7 +27,7 @@ use crate::shim_log;
 pub(super) struct Ports {
     held: HeldPorts,
     /// Listeners for the clients that no rule forwards.
-    doors: Option<Doors>,
+    doors: Option<Ipv6Listeners>,
     /// The socket to the proxy process, and when it started.
     listening: Option<(UnixStream, Instant)>,
     /// When another one is to begin.
@@ -40,18 +40,19 @@ impl Ports {
     ///
     /// # Errors
     /// An ordinary user cannot have them.
-    pub(super) fn take(&mut self, place: &Place, wanted: &[HostPort], ipv4: &[HostPort]) -> Result<()> {
+    pub(super) fn reserve(&mut self, place: &ShimContext, wanted: &[HostPort], ipv4: &[HostPort]) -> Result<()> {
         if !skep_net::is_network_closed() {
-            self.doors = Doors::open(&wanted.iter().filter(|port| !ipv4.contains(port)).copied().collect::<Vec<_>>());
+            self.doors =
+                Ipv6Listeners::open(&wanted.iter().filter(|port| !ipv4.contains(port)).copied().collect::<Vec<_>>());
             self.held.take(wanted);
         } else if !wanted.is_empty() {
-            self.listening = Some((listen(place, None)?, Instant::now()));
+            self.listening = Some((spawn_proxy(place, None)?, Instant::now()));
         }
         Ok(())
     }
 
     /// Gives all of them back.
-    pub(super) fn let_go(&mut self) {
+    pub(super) fn release(&mut self) {
         self.held.retain(&[]);
         self.doors = None;
         self.listening = None;
@@ -59,43 +60,43 @@ impl Ports {
     }
 
     /// Becomes readable when a client is waiting and no proxy runs.
-    pub(super) fn client(&self) -> Option<BorrowedFd<'_>> {
+    pub(super) fn pending_client_fd(&self) -> Option<BorrowedFd<'_>> {
         let is_alone = self.listening.is_none() && self.next.is_none();
         self.doors.as_ref().filter(|_| is_alone).map(AsFd::as_fd)
     }
 
     /// Becomes readable when the proxy process has exited: it sends nothing else.
-    pub(super) fn end(&self) -> Option<BorrowedFd<'_>> {
+    pub(super) fn proxy_exit_fd(&self) -> Option<BorrowedFd<'_>> {
         self.listening.as_ref().map(|(stream, _)| stream.as_fd())
     }
 
-    /// When [`Self::listen_again`] has something to do.
+    /// When [`Self::restart_proxy_if_due`] has something to do.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.next
     }
 
     /// The process that listened there has ended.
-    pub(super) fn on_end(&mut self, place: &Place) {
+    pub(super) fn on_proxy_exit(&mut self, place: &ShimContext) {
         let Some((_, since)) = self.listening.take() else { return };
         tracing::warn!(container.id = %place.id, "the port proxy exited and will be restarted");
         self.next = Some(Instant::now() + self.backoff.next(since.elapsed()));
     }
 
     /// Starts another one, if it is time.
-    pub(super) fn listen_again(&mut self, place: &Place, now: Instant) {
+    pub(super) fn restart_proxy_if_due(&mut self, place: &ShimContext, now: Instant) {
         if self.next.is_none_or(|next| now < next) {
             return;
         }
         self.next = None;
         // With IPv6 listeners, the proxy is only started for the next client.
         if self.doors.is_none() {
-            self.start(place);
+            self.start_proxy(place);
         }
     }
 
     /// Starts the process that passes clients on.
-    pub(super) fn start(&mut self, place: &Place) {
-        match listen(place, self.doors.as_ref()) {
+    pub(super) fn start_proxy(&mut self, place: &ShimContext) {
+        match spawn_proxy(place, self.doors.as_ref()) {
             Ok(stream) => self.listening = Some((stream, Instant::now())),
             Err(error) => {
                 self.next = Some(Instant::now() + self.backoff.next(Duration::ZERO));
@@ -106,13 +107,13 @@ impl Ports {
 }
 
 /// Starts the proxy for a container's ports, or only for `doors`, and waits until it listens.
-fn listen(place: &Place, doors: Option<&Doors>) -> Result<UnixStream> {
+fn spawn_proxy(place: &ShimContext, doors: Option<&Ipv6Listeners>) -> Result<UnixStream> {
     let start = || -> io::Result<UnixStream> {
         let (near, far) = UnixStream::pair()?;
-        let helper = Helper::new("skep-ports").args(["__ports"]).args(place.roots.arguments(&place.id));
+        let helper = Helper::new("skep-ports").args(["__ports"]).args(place.roots.helper_arguments(&place.id));
         helper.start(Some(place.mounts.as_fd()), Some(far.as_fd()))?;
         drop(far);
-        doors.map_or(Ok(()), |doors| hand_over(&near, doors))?;
+        doors.map_or(Ok(()), |doors| send_listeners(&near, doors))?;
         Ok(near)
     };
     let near = start().map_err(Error::system("start the proxy for the published ports"))?;
@@ -130,7 +131,7 @@ fn listen(place: &Place, doors: Option<&Doors>) -> Result<UnixStream> {
 const SOCKETS_MAX: usize = 8;
 
 /// Sends the IPv6 listening sockets; the last message is empty.
-fn hand_over(stream: &UnixStream, doors: &Doors) -> io::Result<()> {
+fn send_listeners(stream: &UnixStream, doors: &Ipv6Listeners) -> io::Result<()> {
     let sockets = doors.sockets();
     let count = sockets.chunks(SOCKETS_MAX).len();
     let mut messages = (1..).zip(sockets.chunks(SOCKETS_MAX));
@@ -140,8 +141,8 @@ fn hand_over(stream: &UnixStream, doors: &Doors) -> io::Result<()> {
     })
 }
 
-/// Receives what [`hand_over`] sent.
-fn take_over(stream: &UnixStream) -> io::Result<Vec<OwnedFd>> {
+/// Receives what [`send_listeners`] sent.
+fn receive_listeners(stream: &UnixStream) -> io::Result<Vec<OwnedFd>> {
     let mut sockets = Vec::new();
     loop {
         let (more, some) = descriptors::receive(stream)?;
@@ -155,13 +156,13 @@ fn take_over(stream: &UnixStream) -> io::Result<Vec<OwnedFd>> {
 /// The proxy's entry point; returns its exit code. Its standard input is the mount namespace that has the user's
 /// network, and its standard output is the socket to the shim.
 pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
-    shim_log::keep(&roots.root);
+    shim_log::init(&roots.root);
     nix::sys::prctl::set_name(c"skep-ports").ok();
     let lead = || -> Result<()> {
         setns(io::stdin(), CloneFlags::CLONE_NEWNS).map_err(|errno| Error::system("setns")(errno.into()))?;
         let shim = io::stdout().as_fd().try_clone_to_owned().map_err(Error::system("dup"))?;
         let shim = UnixStream::from(shim);
-        let given = if skep_net::is_network_closed() { Ok(Vec::new()) } else { take_over(&shim) };
+        let given = if skep_net::is_network_closed() { Ok(Vec::new()) } else { receive_listeners(&shim) };
         let given = given.map_err(Error::system("take over the published ports"))?;
         let net = Net::open(NetPaths::new(&roots.root, &roots.run_root))?;
         Ok(skep_net::lead_to_ports(net, SandboxId::new(id)?, given, shim)?)

@@ -11,7 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, pipe2};
 use skep_common::duration;
 
-use crate::kernel::exec::{self, ExecConfig, Underway};
+use crate::kernel::exec::{self, ExecConfig, PendingExec};
 use crate::kernel::process::ProcessId;
 use crate::kernel::{KernelConfig, Process, Stdio};
 use crate::records::config::HealthCheck;
@@ -30,15 +30,15 @@ pub(super) struct Prober {
     pub(super) check: HealthCheck,
     /// When the next probe begins.
     pub(super) next: Instant,
-    running: Option<Running>,
+    running: Option<RunningProbe>,
     /// When the container was paused.
     paused: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Running {
+struct RunningProbe {
     /// On its way into the container, or there.
-    process: Underway,
+    process: PendingExec,
     output: Option<File>,
     text: Vec<u8>,
     start: Timestamp,
@@ -51,7 +51,7 @@ impl Prober {
         Self { check, next: Instant::now() + first, running: None, paused: None }
     }
 
-    /// When [`Prober::begin`] has something to do.
+    /// When [`Prober::start_probe`] has something to do.
     pub(super) fn deadline(&self) -> Option<Instant> {
         match &self.running {
             None => Some(self.next),
@@ -91,7 +91,7 @@ impl Prober {
     }
 
     /// Begins a probe; a probe that cannot begin is a failed one.
-    pub(super) fn begin(&mut self, container: &KernelConfig, init: ProcessId) -> Option<HealthResult> {
+    pub(super) fn start_probe(&mut self, container: &KernelConfig, init: ProcessId) -> Option<HealthResult> {
         let start = crate::kernel::process::now();
         let process = Process {
             args: health::arguments(&self.check),
@@ -109,7 +109,7 @@ impl Prober {
         let spawned = pipe().and_then(|(ours, theirs)| {
             let again = theirs.try_clone()?;
             let stdio = Stdio::Fds { stdin: None, stdout: Some(theirs), stderr: Some(again) };
-            Ok((ours, exec::begin(&config, stdio)))
+            Ok((ours, exec::spawn_pending(&config, stdio)))
         });
         let failed =
             |output: String| Some(HealthResult { start, end: crate::kernel::process::now(), exit_code: -1, output });
@@ -117,7 +117,7 @@ impl Prober {
             Ok((output, Ok(process))) => {
                 let deadline = Instant::now() + health::timeout(&self.check);
                 let (output, text) = (Some(output), Vec::new());
-                self.running = Some(Running { process, output, text, start, deadline, timed_out: false });
+                self.running = Some(RunningProbe { process, output, text, start, deadline, timed_out: false });
                 None
             }
             Ok((_, Err(error))) => failed(crate::error_chain::DisplayChain(&error).to_string()),
@@ -152,7 +152,7 @@ impl Prober {
     }
 
     /// A child has ended: if it was the probe, here is its result.
-    pub(super) fn ended(&mut self, pid: i32, exit_code: i32) -> Option<HealthResult> {
+    pub(super) fn on_child_exit(&mut self, pid: i32, exit_code: i32) -> Option<HealthResult> {
         if self.running.as_ref().is_none_or(|running| running.process.pid != pid) {
             return None;
         }
@@ -198,8 +198,12 @@ mod tests {
         };
         let (mut prober, now) = (Prober::new(check, Duration::ZERO), Instant::now());
         let (left, later) = (Duration::from_millis(300), now + Duration::from_secs(5));
-        prober.running = Some(Running {
-            process: Underway { pid: i32::MAX, channel: status::pair().unwrap().0, report: status::Report::default() },
+        prober.running = Some(RunningProbe {
+            process: PendingExec {
+                pid: i32::MAX,
+                channel: status::pair().unwrap().0,
+                report: status::Report::default(),
+            },
             output: None,
             text: Vec::new(),
             start: Timestamp::UNIX_EPOCH,
@@ -227,8 +231,12 @@ mod tests {
         let output = tempfile::tempfile().unwrap();
         output.set_len(1 << 30).unwrap();
         let mut reader = output.try_clone().unwrap();
-        prober.running = Some(Running {
-            process: Underway { pid: i32::MAX, channel: status::pair().unwrap().0, report: status::Report::default() },
+        prober.running = Some(RunningProbe {
+            process: PendingExec {
+                pid: i32::MAX,
+                channel: status::pair().unwrap().0,
+                report: status::Report::default(),
+            },
             output: Some(output),
             text: Vec::new(),
             start: Timestamp::UNIX_EPOCH,
@@ -238,7 +246,7 @@ mod tests {
         prober.read();
         assert_eq!(reader.stream_position().unwrap(), 64 << 10);
         assert!(prober.output().is_some(), "the rest is for the next turn");
-        let result = prober.ended(i32::MAX, 137).unwrap();
+        let result = prober.on_child_exit(i32::MAX, 137).unwrap();
         assert_eq!((result.exit_code, reader.stream_position().unwrap()), (-1, 128 << 10));
     }
 }

@@ -22,9 +22,9 @@ use crate::streams::control::{Request, kind};
 
 impl Shim {
     /// Adds the clients that connected before the container started, and handles their requests.
-    pub(super) fn admit_waiting(&mut self, waiting: Vec<(UnixStream, Request)>) {
+    pub(super) fn add_early_clients(&mut self, waiting: Vec<(UnixStream, Request)>) {
         for (stream, request) in waiting {
-            if let Some(index) = self.clients.admit_first(stream) {
+            if let Some(index) = self.clients.add_first_client(stream) {
                 self.on_request(index, request);
             }
         }
@@ -32,17 +32,19 @@ impl Shim {
 
     /// A client has said something, or is gone.
     pub(super) fn on_client(&mut self, index: usize) {
-        let had_stdin = self.clients.at(index).wants_stdin();
-        for (frame, payload) in self.clients.at(index).read() {
+        let had_stdin = self.clients.client_mut(index).wants_stdin();
+        for (frame, payload) in self.clients.client_mut(index).read() {
             match frame {
                 kind::REQUEST => match serde_json::from_slice::<Request>(&payload) {
                     Ok(request) => self.on_request(index, request),
-                    Err(_) => self.clients.at(index).finish(kind::REFUSED, b"this shim does not know the request"),
+                    Err(_) => {
+                        self.clients.client_mut(index).finish(kind::REFUSED, b"this shim does not know the request")
+                    }
                 },
-                kind::STDIN if !had_stdin && !self.clients.at(index).wants_stdin() => {}
+                kind::STDIN if !had_stdin && !self.clients.client_mut(index).wants_stdin() => {}
                 kind::STDIN if payload.is_empty() && self.rules.stdin_once => self.end_input(),
                 kind::STDIN => {
-                    if let Some(life) = self.phase.life_mut() {
+                    if let Some(life) = self.phase.current_run_mut() {
                         life.ends.write(&payload);
                     }
                 }
@@ -52,20 +54,20 @@ impl Shim {
                     }
                 }
                 kind::LEAVE => {
-                    self.clients.at(index).leave();
-                    self.tell("detach", &[]);
+                    self.clients.client_mut(index).detach();
+                    self.emit_event("detach", &[]);
                 }
                 _ => {}
             }
         }
-        let client = self.clients.at(index);
+        let client = self.clients.client_mut(index);
         if client.is_gone() && client.wants_stdin() && self.rules.stdin_once {
             self.end_input();
         }
-        let client = self.clients.at(index);
+        let client = self.clients.client_mut(index);
         let lets_go = client.is_gone() && client.request == Some(Request::Hold);
         if lets_go && !self.is_held() && self.state.status == Status::Paused {
-            self.freeze(false).inspect(|()| self.tell("unpause", &[])).ok();
+            self.freeze(false).inspect(|()| self.emit_event("unpause", &[])).ok();
         }
     }
 
@@ -76,7 +78,7 @@ impl Shim {
         let mut answer = Vec::new();
         let outcome = match &request {
             Request::Attach { .. } => {
-                self.tell("attach", &[]);
+                self.emit_event("attach", &[]);
                 None
             }
             Request::Wait { .. } => None,
@@ -95,17 +97,17 @@ impl Shim {
                 self.signal(*signal);
                 Some(Ok(()))
             }
-            Request::Pause => Some(self.freeze(true).inspect(|()| self.tell("pause", &[]))),
-            Request::Unpause => Some(self.freeze(false).inspect(|()| self.tell("unpause", &[]))),
+            Request::Pause => Some(self.freeze(true).inspect(|()| self.emit_event("pause", &[]))),
+            Request::Unpause => Some(self.freeze(false).inspect(|()| self.emit_event("unpause", &[]))),
             // A user's pause outlives this one.
-            Request::Hold => return self.clients.at(index).finish(kind::DONE, b""),
+            Request::Hold => return self.clients.client_mut(index).finish(kind::DONE, b""),
             Request::Resize { rows, columns } => Some(self.resize(*rows, *columns)),
             Request::Reload => Some(Launch::load(&self.place.paths).map(|launch| self.rules.policy = launch.restart)),
-            Request::Names => Some(self.renew_names().map(|ports| answer.extend(ports))),
+            Request::Names => Some(self.reload_dns().map(|ports| answer.extend(ports))),
             Request::Files { source, sizes, signals } => Some(self.replace_files(source, sizes, signals)),
             Request::Lease { until_ms } => Some(self.set_lease(*until_ms)),
         };
-        let client = self.clients.at(index);
+        let client = self.clients.client_mut(index);
         client.request = Some(request);
         match outcome {
             None => {}
@@ -123,9 +125,9 @@ impl Shim {
     fn hold(&mut self, index: usize) {
         let held = match self.state.status {
             Status::Paused => Ok(()),
-            _ => self.freeze(true).inspect(|()| self.tell("pause", &[])),
+            _ => self.freeze(true).inspect(|()| self.emit_event("pause", &[])),
         };
-        let client = self.clients.at(index);
+        let client = self.clients.client_mut(index);
         match held {
             Ok(()) => {
                 client.request = Some(Request::Hold);
@@ -136,10 +138,10 @@ impl Shim {
     }
 
     /// Reloads the DNS server for the container's current networks. Returns its ports as JSON.
-    fn renew_names(&mut self) -> Result<Vec<u8>> {
+    fn reload_dns(&mut self) -> Result<Vec<u8>> {
         let launch = Launch::load(&self.place.paths)?;
         let missing = || Error::InvalidConfig("the container has no embedded DNS server".to_owned());
-        let config = start::names(launch.dns.as_ref().ok_or_else(missing)?);
+        let config = start::dns_config(launch.dns.as_ref().ok_or_else(missing)?);
         match &mut self.dns {
             Some(server) => server.change(config),
             None => {
@@ -157,10 +159,10 @@ impl Shim {
     /// Replaces the contents of the in-memory files, now and for later runs, and signals the program.
     fn replace_files(&mut self, source: &Path, sizes: &[Option<u64>], signals: &[Option<i32>]) -> Result<()> {
         let failed = || Error::system("read the contents of the in-memory files");
-        self.files = File::open(source).and_then(|news| self.files.changed(news, sizes)).map_err(failed())?;
+        self.files = File::open(source).and_then(|news| self.files.with_updates(news, sizes)).map_err(failed())?;
         let contents = self.files.read().map_err(failed())?;
         let mut wanted = BTreeSet::new();
-        let replaced = match self.phase.life().and_then(|life| life.memory_files.as_ref()) {
+        let replaced = match self.phase.current_run().and_then(|life| life.memory_files.as_ref()) {
             Some(files) => files.replace(&contents, |index| wanted.extend(signals.get(index).copied().flatten())),
             None => Ok(()),
         };
@@ -170,7 +172,7 @@ impl Shim {
     }
 
     fn end_input(&mut self) {
-        if let Some(life) = self.phase.life_mut() {
+        if let Some(life) = self.phase.current_run_mut() {
             life.ends.end_input();
         }
     }
@@ -179,7 +181,7 @@ impl Shim {
         match &self.phase {
             Phase::Running(life) => {
                 life.ends.resize(rows, columns).map_err(Error::system("resize the terminal"))?;
-                self.tell("resize", &[("height", &rows.to_string()), ("width", &columns.to_string())]);
+                self.emit_event("resize", &[("height", &rows.to_string()), ("width", &columns.to_string())]);
                 Ok(())
             }
             Phase::Beginning | Phase::Between(_) | Phase::Over => Ok(()),
@@ -191,7 +193,7 @@ impl Shim {
         let signal = signal.unwrap_or(self.rules.stop_signal);
         self.signal(signal);
         if signal != libc::SIGKILL
-            && let Some(life) = self.phase.life_mut()
+            && let Some(life) = self.phase.current_run_mut()
         {
             let patience = u64::try_from(timeout.unwrap_or(self.rules.stop_timeout)).ok().map(Duration::from_secs);
             // A time that no clock reaches is never.
@@ -202,10 +204,10 @@ impl Shim {
 
     /// Sends a signal to the program, if there is one.
     pub(super) fn signal(&mut self, signal: i32) {
-        let Some(life) = self.phase.life() else { return };
+        let Some(life) = self.phase.current_run() else { return };
         // The pid cannot be another's: only this process can reap it.
         sys::kill(life.init.pid, signal).ok();
-        self.tell("kill", &[("signal", &signal.to_string())]);
+        self.emit_event("kill", &[("signal", &signal.to_string())]);
         if signal == libc::SIGKILL {
             self.thaw();
         }
@@ -228,14 +230,14 @@ impl Shim {
             cgroup.thaw()?;
             self.state.status = Status::Running;
         }
-        match self.phase.life_mut().and_then(|life| life.prober.as_mut()) {
+        match self.phase.current_run_mut().and_then(|life| life.prober.as_mut()) {
             Some(prober) if frozen => prober.pause(asked),
             Some(prober) => prober.resume(Instant::now()),
             None => {}
         }
         // Any earlier hold ends here.
         for index in self.clients.indices() {
-            let client = self.clients.at(index);
+            let client = self.clients.client_mut(index);
             if client.request == Some(Request::Hold) {
                 client.request = None;
             }

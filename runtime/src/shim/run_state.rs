@@ -8,14 +8,14 @@ use crate::kernel::process::ProcessId;
 use crate::kernel::secret_files::MemoryFiles;
 use crate::launch::Launch;
 use crate::records::config::{HealthCheck, RestartPolicy};
-use crate::streams::stdio::StreamEnds;
+use crate::streams::stdio::HostStdio;
 
 /// The container's current phase.
 pub(super) enum Phase {
     /// Its first run is starting.
     Beginning,
     /// Its program is running or paused.
-    Running(Box<Life>),
+    Running(Box<ContainerRun>),
     /// A run has ended; the next starts at this time.
     Between(Instant),
     /// The last run has ended.
@@ -23,12 +23,12 @@ pub(super) enum Phase {
 }
 
 /// The state of one run, dropped when the program exits.
-pub(super) struct Life {
+pub(super) struct ContainerRun {
     /// The program: the container's first process.
     pub(super) init: ProcessId,
     pub(super) began: Instant,
     /// Its standard streams.
-    pub(super) ends: StreamEnds,
+    pub(super) ends: HostStdio,
     /// Its files in memory, if it has any.
     pub(super) memory_files: Option<MemoryFiles>,
     /// `None` without health checks.
@@ -41,7 +41,7 @@ pub(super) struct Life {
 
 impl Phase {
     /// The current run, if any.
-    pub(super) fn life(&self) -> Option<&Life> {
+    pub(super) fn current_run(&self) -> Option<&ContainerRun> {
         match self {
             Self::Running(life) => Some(life),
             Self::Beginning | Self::Between(_) | Self::Over => None,
@@ -49,7 +49,7 @@ impl Phase {
     }
 
     /// The current run, if any, for modification.
-    pub(super) fn life_mut(&mut self) -> Option<&mut Life> {
+    pub(super) fn current_run_mut(&mut self) -> Option<&mut ContainerRun> {
         match self {
             Self::Running(life) => Some(life),
             Self::Beginning | Self::Between(_) | Self::Over => None,
@@ -58,7 +58,7 @@ impl Phase {
 }
 
 /// The supervision settings from launch.json. The rest of that file is large, and is read again when needed.
-pub(super) struct Rules {
+pub(super) struct SupervisionSettings {
     /// The only one that may change: `update` asks to read it again.
     pub(super) policy: RestartPolicy,
     pub(super) auto_remove: bool,
@@ -72,8 +72,8 @@ pub(super) struct Rules {
     pub(super) cgroup: CgroupPath,
 }
 
-impl Rules {
-    pub(super) fn of(launch: &Launch) -> Self {
+impl SupervisionSettings {
+    pub(super) fn from_launch(launch: &Launch) -> Self {
         Self {
             policy: launch.restart,
             auto_remove: launch.auto_remove,

@@ -29,7 +29,7 @@ impl Shim {
         while let Ok(Some(signal)) = self.signals.read_signal() {
             if [libc::SIGTERM, libc::SIGINT, libc::SIGHUP].contains(&(signal.ssi_signo as i32)) {
                 // However well its program ends then, it has not done its work.
-                if self.rules.is_task && !self.is_ending() && self.phase.life().is_some() {
+                if self.rules.is_task && !self.is_ending() && self.phase.current_run().is_some() {
                     MACHINE_WENT_DOWN.clone_into(&mut self.state.error);
                 }
                 // The machine goes down: the container as after `stop`, but to come back at boot.
@@ -41,7 +41,7 @@ impl Shim {
             let Phase::Running(life) = &mut self.phase else { continue };
             if life.init.pid == pid {
                 self.on_exit(exit_code);
-            } else if let Some(result) = life.prober.as_mut().and_then(|prober| prober.ended(pid, exit_code)) {
+            } else if let Some(result) = life.prober.as_mut().and_then(|prober| prober.on_child_exit(pid, exit_code)) {
                 self.on_probe(result);
             }
         }

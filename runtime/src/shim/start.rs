@@ -11,7 +11,7 @@ use skep_net::dns::{Config, Server, Upstream};
 
 use super::Shim;
 use super::prober::Prober;
-use super::run_state::{Life, Phase};
+use super::run_state::{ContainerRun, Phase};
 use crate::error::{Error, Result};
 use crate::error_chain::DisplayChain;
 use crate::files::{self, Durability};
@@ -19,16 +19,16 @@ use crate::kernel::cgroup::Paths as Cgroup;
 use crate::kernel::process::ProcessId;
 use crate::kernel::{self, process};
 use crate::launch::{DnsSettings, Launch};
-use crate::lifecycle::create::provide_sources;
+use crate::lifecycle::create::ensure_bind_sources;
 use crate::records::config::{ContainerRecord, NetworkMode};
 use crate::records::state::{Health, Status};
-use crate::streams::stdio::StreamEnds;
+use crate::streams::stdio::HostStdio;
 
 /// How long after a start the shim waits before trimming its memory: the exit of a short run needs much of it again.
-const SHORT_LIFE: Duration = Duration::from_millis(200);
+const TRIM_DELAY: Duration = Duration::from_millis(200);
 
 /// What a container's name server answers from.
-pub(super) fn names(settings: &DnsSettings) -> Config {
+pub(super) fn dns_config(settings: &DnsSettings) -> Config {
     let upstream = if settings.host_servers {
         Upstream::ResolvConf("/etc/resolv.conf".into())
     } else if settings.servers.is_empty() {
@@ -40,8 +40,8 @@ pub(super) fn names(settings: &DnsSettings) -> Config {
 }
 
 /// The container's name server, which answers from this process; without it, the container still runs.
-pub(super) fn name_server(settings: &DnsSettings, (udp, tcp): (OwnedFd, OwnedFd)) -> Option<Server> {
-    Server::new(names(settings), udp.into(), tcp.into())
+pub(super) fn start_dns_server(settings: &DnsSettings, (udp, tcp): (OwnedFd, OwnedFd)) -> Option<Server> {
+    Server::new(dns_config(settings), udp.into(), tcp.into())
         .inspect_err(|error| tracing::warn!(%error, "cannot start the container's DNS server"))
         .ok()
 }
@@ -60,13 +60,13 @@ impl Shim {
     /// # Errors
     /// The container cannot be created, or its program cannot be run. Nothing of this run is left then, except what
     /// `tear_down` removes.
-    pub(super) fn begin(&mut self, mut launch: Launch) -> Result<Vec<String>> {
+    pub(super) fn start_run(&mut self, mut launch: Launch) -> Result<Vec<String>> {
         require_joined(&launch)?;
-        self.output.log.begin()?;
+        self.output.log.start()?;
         launch.container.contents =
             self.files.read().map_err(Error::system("read the contents of the in-memory files"))?;
         let (mut ends, stdio) =
-            StreamEnds::new(launch.container.process.terminal, launch.stdin_open).map_err(Error::system("pipe2"))?;
+            HostStdio::new(launch.container.process.terminal, launch.stdin_open).map_err(Error::system("pipe2"))?;
         let mut created = kernel::create(&launch.container, &self.place.paths.bundle(), stdio)?;
         if let Some(master) = created.pty_master.take() {
             ends.set_terminal(master, launch.stdin_open).map_err(Error::system("open the terminal"))?;
@@ -79,7 +79,7 @@ impl Shim {
             return Err(error);
         }
         let init = ProcessId { pid: created.init_pid, start_time: created.init_start_time };
-        self.phase = Phase::Running(Box::new(Life {
+        self.phase = Phase::Running(Box::new(ContainerRun {
             init,
             began: Instant::now(),
             ends,
@@ -101,17 +101,17 @@ impl Shim {
         // Left by the previous run.
         files::remove_replaced(&self.place.paths.health())?;
         self.store(Durability::Durable)?;
-        self.tell("start", &[]);
-        self.trim_at = Some(Instant::now() + SHORT_LIFE);
+        self.emit_event("start", &[]);
+        self.trim_at = Some(Instant::now() + TRIM_DELAY);
         Ok(created.warnings)
     }
 
     /// Starts the next run, or postpones it; false if there will be none.
-    pub(super) fn begin_again(&mut self) -> bool {
+    pub(super) fn restart_run(&mut self) -> bool {
         let again = Launch::load(&self.place.paths).and_then(|launch| {
             let record: Option<ContainerRecord> = files::load(&self.place.paths.record())?;
             if let Some(path) = super::own_network(&launch)
-                && let Err(error) = super::namespaces::renew(path, &self.place.mounts)
+                && let Err(error) = super::namespaces::rebind_netns(path, &self.place.mounts)
             {
                 if error.kind() == ErrorKind::NotFound
                     && let Some(NetworkMode::Container(other)) = record.as_ref().map(|record| &record.config.network)
@@ -123,14 +123,14 @@ impl Shim {
                 return Err(Error::file("join the network at", path)(error));
             }
             kernel::delete(&launch.container)?;
-            record.iter().try_for_each(|record| provide_sources(&self.place.roots, &record.mounts))?;
+            record.iter().try_for_each(|record| ensure_bind_sources(&self.place.roots, &record.mounts))?;
             self.state.restart_count += 1;
-            self.begin(launch).map(drop)
+            self.start_run(launch).map(drop)
         });
         match again {
             Ok(()) => true,
             Err(error) => {
-                self.not_begun(&error);
+                self.record_start_failure(&error);
                 self.state.status = Status::Exited;
                 self.save();
                 false
@@ -143,12 +143,12 @@ impl Shim {
         self.phase = Phase::Between(Instant::now() + self.backoff.next(Duration::ZERO));
         if self.state.error.is_empty() {
             self.state.error = format!("cannot join network namespace of a non running container: {other}");
-            self.save_soon();
+            self.save_unsynced();
         }
     }
 
     /// Records why a run failed to start, with Docker's message.
-    pub(super) fn not_begun(&mut self, error: &Error) -> (String, i32) {
+    pub(super) fn record_start_failure(&mut self, error: &Error) -> (String, i32) {
         let (message, exit_code) = match error {
             Error::Kernel(source) => {
                 let message = DisplayChain(error).to_string();

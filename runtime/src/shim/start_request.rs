@@ -6,26 +6,26 @@ use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
-use super::Place;
+use super::ShimContext;
 use crate::error::{Error, Result};
 use crate::error_chain::DisplayChain;
 use crate::kernel::descriptors;
-use crate::kernel::secret_files::Handed;
+use crate::kernel::secret_files::ContentsMemfd;
 use crate::records::roots::Roots;
-use crate::streams::control::{Order, StartReport};
+use crate::streams::control::{StartReport, StartRequest};
 
 /// The start request and the descriptors that came with it.
-pub(super) struct Given {
-    pub(super) place: Place,
+pub(super) struct StartInputs {
+    pub(super) place: ShimContext,
     /// To the starter.
     pub(super) starter: UnixStream,
-    pub(super) order: Order,
+    pub(super) order: StartRequest,
     /// The client that is attached from the start.
     pub(super) first_client: Option<UnixStream>,
     /// The name server's sockets: UDP, TCP.
     pub(super) dns: Option<(OwnedFd, OwnedFd)>,
     /// What its files in memory hold.
-    pub(super) files: Handed,
+    pub(super) files: ContentsMemfd,
     /// The container's lock, until state.json says whose it is.
     pub(super) lock: Option<OwnedFd>,
 }
@@ -34,9 +34,9 @@ pub(super) struct Given {
 ///
 /// # Errors
 /// The starter is gone, or has sent something else.
-pub(super) fn receive(roots: Roots, id: String, starter: UnixStream) -> Result<Given> {
+pub(super) fn receive(roots: Roots, id: String, starter: UnixStream) -> Result<StartInputs> {
     let (text, fds) = descriptors::receive(&starter).map_err(Error::system("receive the start request"))?;
-    let order: Order =
+    let order: StartRequest =
         serde_json::from_slice(&text).map_err(|source| Error::Damaged { path: "order".into(), source })?;
     let mut fds = fds.into_iter();
     let lock = fds.next();
@@ -45,9 +45,9 @@ pub(super) fn receive(roots: Roots, id: String, starter: UnixStream) -> Result<G
     let first_client = if order.attach { fds.next().map(UnixStream::from) } else { None };
     let dns = if order.dns { fds.next().zip(fds.next()) } else { None };
     let files = fds.next().ok_or_else(missing).map_err(Error::system("receive the start request"))?;
-    let files = Handed::received(files.into(), order.files.clone());
+    let files = ContentsMemfd::from_received(files.into(), order.files.clone());
     let paths = roots.container(&id);
-    Ok(Given { place: Place { roots, paths, id, mounts }, starter, order, first_client, dns, files, lock })
+    Ok(StartInputs { place: ShimContext { roots, paths, id, mounts }, starter, order, first_client, dns, files, lock })
 }
 
 /// Tells the starter how it went. It may have been killed: the container goes on.
@@ -58,6 +58,6 @@ pub(super) fn report(starter: &mut UnixStream, report: &StartReport) {
 }
 
 /// The report of a shim that got no further.
-pub(super) fn failed(error: &Error) -> StartReport {
+pub(super) fn failure_report(error: &Error) -> StartReport {
     StartReport::Failed { message: DisplayChain(error).to_string(), exit_code: error.exit_code() }
 }

@@ -3,7 +3,7 @@
 //! Called by the CLI and the API server, from any thread; `start` creates the same session before the program runs.
 
 use crate::error::Result;
-use crate::records::transitions::Verb;
+use crate::records::transitions::Operation;
 use crate::runtime::Runtime;
 use crate::streams::control::Request;
 use crate::streams::session::Session;
@@ -34,10 +34,10 @@ impl Runtime {
     /// [`Error::Restarting`](crate::Error::Restarting).
     pub fn attach(&self, name_or_id: &str, attach: Attach) -> Result<Session> {
         let (record, state) = self.record(name_or_id)?;
-        Verb::Attach.require(state.status, &record.id)?;
+        Operation::Attach.require(state.status, &record.id)?;
         let attach = Attach { stdin: attach.stdin && record.config.stdin_open, ..attach };
-        let socket = self.request(&record.id, &attach.request())?;
-        let session = Session::of_container(self.clone(), record.id, state.shim, socket)?;
-        Ok(session.with(record.config.tty, attach.stdin, Vec::new()))
+        let socket = self.send_shim_request(&record.id, &attach.request())?;
+        let session = Session::for_container(self.clone(), record.id, state.shim, socket)?;
+        Ok(session.with_settings(record.config.tty, attach.stdin, Vec::new()))
     }
 }

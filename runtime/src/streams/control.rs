@@ -2,20 +2,20 @@
 //! client.
 //!
 //! A connection to a shim begins with one [`Request`] from the client, a connection to the process behind `exec` with
-//! one [`ExecOrder`]; what follows depends on it. Frames: one byte kind, four bytes length (big endian), then that many
+//! one [`ExecRequest`]; what follows depends on it. Frames: one byte kind, four bytes length (big endian), then that many
 //! bytes.
 //!
 //! | kind | direction | payload |
 //! |---|---|---|
 //! | `R` | from the client | [`Request`] as JSON, first on every connection to a shim |
-//! | `X` | from the client | [`ExecOrder`] as JSON, in as many frames as it needs, the last one empty |
+//! | `X` | from the client | [`ExecRequest`] as JSON, in as many frames as it needs, the last one empty |
 //! | `0` | from the client | standard input; empty: its end |
 //! | `w` | from the client | terminal size: rows, columns, two bytes each, big endian |
 //! | `o` | from the client | nobody reads the output any more |
 //! | `l` | from the client | it leaves, and the input stays open |
 //! | `1` `2` | to the client | standard output, standard error |
-//! | `b` | to the client | [`Begun`] as JSON: the program that was ordered runs |
-//! | `f` | to the client | [`NotBegun`] as JSON: it does not |
+//! | `b` | to the client | [`ExecStarted`] as JSON: the program that was ordered runs |
+//! | `f` | to the client | [`ExecStartError`] as JSON: it does not |
 //! | `k` | to the client | done |
 //! | `e` | to the client | refused: the reason as text |
 //! | `x` | to the client | [`Ended`] as JSON: the program ended; of a container, it is torn down |
@@ -37,15 +37,15 @@ const HEADER: usize = 5;
 /// Kinds of frames.
 pub(crate) mod kind {
     pub(crate) const REQUEST: u8 = b'R';
-    pub(crate) const EXEC_ORDER: u8 = b'X';
+    pub(crate) const EXEC_REQUEST: u8 = b'X';
     pub(crate) const STDIN: u8 = b'0';
     pub(crate) const STDOUT: u8 = b'1';
     pub(crate) const STDERR: u8 = b'2';
     pub(crate) const WINDOW: u8 = b'w';
     pub(crate) const END_OF_OUTPUT: u8 = b'o';
     pub(crate) const LEAVE: u8 = b'l';
-    pub(crate) const BEGUN: u8 = b'b';
-    pub(crate) const NOT_BEGUN: u8 = b'f';
+    pub(crate) const EXEC_STARTED: u8 = b'b';
+    pub(crate) const EXEC_FAILED: u8 = b'f';
     pub(crate) const DONE: u8 = b'k';
     pub(crate) const REFUSED: u8 = b'e';
     pub(crate) const ENDED: u8 = b'x';
@@ -92,7 +92,7 @@ pub(crate) enum Request {
 
 /// What the process behind `exec` is to run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ExecOrder {
+pub(crate) struct ExecRequest {
     /// The container's first process.
     pub(crate) init: ProcessId,
     pub(crate) options: ExecOptions,
@@ -102,7 +102,7 @@ pub(crate) struct ExecOrder {
 
 /// The response when the requested program is running.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Begun {
+pub(crate) struct ExecStarted {
     /// The program, as the host sees it.
     pub(crate) process: ProcessId,
     pub(crate) warnings: Vec<String>,
@@ -111,7 +111,7 @@ pub(crate) struct Begun {
 /// Why the requested program did not start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum NotBegun {
+pub(crate) enum ExecStartError {
     /// It cannot be executed in the container.
     Process(ProcessError),
     /// The container has ended.
@@ -141,7 +141,7 @@ pub(crate) enum StartReport {
 /// What a starter tells a shim, once, in one message; descriptors come with it in this order:
 /// container's lock, starter's mount namespace, attached client, name server UDP, name server TCP, contents of files.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Order {
+pub(crate) struct StartRequest {
     pub(crate) attach: bool,
     pub(crate) dns: bool,
     pub(crate) restarted: bool,
@@ -216,13 +216,13 @@ impl Decoder {
 }
 
 /// Adds a value as JSON in frames of one kind, of which the last is empty: it may be longer than a frame.
-pub(crate) fn push_long<T: Serialize>(buffer: &mut Vec<u8>, kind: u8, value: &T) {
+pub(crate) fn push_chunked_json<T: Serialize>(buffer: &mut Vec<u8>, kind: u8, value: &T) {
     push_frame(buffer, kind, &serde_json::to_vec(value).unwrap_or_default());
     push_frame(buffer, kind, b"");
 }
 
-/// Reads what [`push_long`] wrote, waiting for it.
-pub(crate) fn read_long<T: serde::de::DeserializeOwned>(stream: &mut UnixStream, kind: u8) -> io::Result<T> {
+/// Reads what [`push_chunked_json`] wrote, waiting for it.
+pub(crate) fn read_chunked_json<T: serde::de::DeserializeOwned>(stream: &mut UnixStream, kind: u8) -> io::Result<T> {
     let mut text = Vec::new();
     loop {
         match read_frame(stream)? {
@@ -303,12 +303,12 @@ mod tests {
     fn what_is_longer_than_a_frame_arrives_whole() {
         let words: Vec<String> = vec!["x".repeat(PAYLOAD_MAX), "y".repeat(PAYLOAD_MAX)];
         let mut bytes = Vec::new();
-        push_long(&mut bytes, kind::EXEC_ORDER, &words);
+        push_chunked_json(&mut bytes, kind::EXEC_REQUEST, &words);
         let (mut near, mut far) = UnixStream::pair().unwrap();
         let writer = std::thread::spawn(move || near.write_all(&bytes));
-        assert_eq!(read_long::<Vec<String>>(&mut far, kind::EXEC_ORDER).unwrap(), words);
+        assert_eq!(read_chunked_json::<Vec<String>>(&mut far, kind::EXEC_REQUEST).unwrap(), words);
         writer.join().unwrap().unwrap();
-        assert!(read_long::<Vec<String>>(&mut far, kind::EXEC_ORDER).is_err());
+        assert!(read_chunked_json::<Vec<String>>(&mut far, kind::EXEC_REQUEST).is_err());
     }
 
     /// Of whoever has the socket, in one piece: as a shim reads them, and a client.

@@ -60,7 +60,7 @@ impl Runtime {
         let (record, state) = self.record(name_or_id)?;
         let attach = Attach { stdin: attach.stdin && record.config.stdin_open, ..attach };
         if !state.status.is_active()
-            && let Some(awaited) = self.await_life(&record, &attach.request())?
+            && let Some(awaited) = self.register_early_client(&record, &attach.request())?
         {
             return Ok(Ahead::Awaited(awaited));
         }
@@ -71,24 +71,30 @@ impl Runtime {
     ///
     /// # Errors
     /// [`Error::NoSuchContainer`]; [`Error::NotRunning`] for one that ends right now.
-    pub fn end_ahead(&self, name_or_id: &str) -> Result<Ahead> {
+    pub fn wait_for_next_exit(&self, name_or_id: &str) -> Result<Ahead> {
         let (record, state) = self.record(name_or_id)?;
         let request = Request::Wait { next: true };
         if !state.status.is_active()
-            && let Some(awaited) = self.await_life(&record, &request)?
+            && let Some(awaited) = self.register_early_client(&record, &request)?
         {
             return Ok(Ahead::Awaited(awaited));
         }
-        let socket = self.request(&record.id, &request)?;
-        Session::of_container(self.clone(), record.id, state.shim, socket).map(Ahead::Running)
+        let socket = self.send_shim_request(&record.id, &request)?;
+        Session::for_container(self.clone(), record.id, state.shim, socket).map(Ahead::Running)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `wait_for_next_exit`")]
+    pub fn end_ahead(&self, name_or_id: &str) -> Result<Ahead> {
+        self.wait_for_next_exit(name_or_id)
     }
 
     /// `None` where the container runs by now.
-    fn await_life(&self, record: &ContainerRecord, request: &Request) -> Result<Option<Awaited>> {
+    fn register_early_client(&self, record: &ContainerRecord, request: &Request) -> Result<Option<Awaited>> {
         let id = &record.id;
         self.change_healed(id, || {
             let missing = || Error::NoSuchContainer(id.clone());
-            match self.settle(id)?.ok_or_else(missing)?.status.is_active() {
+            match self.wait_for_stable_state(id)?.ok_or_else(missing)?.status.is_active() {
                 true => Ok(None),
                 false => Awaited::new(self.clone(), record, request).map(Some),
             }
@@ -98,7 +104,7 @@ impl Runtime {
 
 impl Awaited {
     fn new(runtime: Runtime, record: &ContainerRecord, request: &Request) -> Result<Self> {
-        let directory = runtime.roots().ahead();
+        let directory = runtime.roots().early_attach_dir();
         files::make_directory(&directory)?;
         let name = short_id(&random_id()).to_owned();
         let listener = files::open_socket(&directory, &format!("{name}.sock"), UnixListener::bind);
@@ -111,7 +117,7 @@ impl Awaited {
             takes_input: matches!(request, Request::Attach { stdin: true, .. }),
         };
         awaited.listener.set_nonblocking(true).map_err(Error::file("listen in", &directory))?;
-        files::store_for_now(&directory.join(format!("{}.{}", awaited.id, awaited.name)), request)?;
+        files::store_volatile(&directory.join(format!("{}.{}", awaited.id, awaited.name)), request)?;
         Ok(awaited)
     }
 
@@ -143,20 +149,20 @@ impl Awaited {
     pub fn session(&self, socket: UnixStream) -> Result<Session> {
         let caller = getsockopt(&socket, PeerCredentials).ok().map(|peer| peer.pid());
         let shim = caller.and_then(|pid| Some(ProcessId { pid, start_time: skep_common::procfs::start_ticks(pid)? }));
-        let session = Session::of_container(Runtime::clone(&self.runtime), self.id.clone(), shim, socket)?;
-        Ok(session.with(self.terminal, self.takes_input, Vec::new()))
+        let session = Session::for_container(Runtime::clone(&self.runtime), self.id.clone(), shim, socket)?;
+        Ok(session.with_settings(self.terminal, self.takes_input, Vec::new()))
     }
 }
 
 impl Drop for Awaited {
     fn drop(&mut self) {
-        forget(self.runtime.roots(), &self.id, &self.name);
+        remove_registration(self.runtime.roots(), &self.id, &self.name);
     }
 }
 
 /// Connects once to each client that waits for a container.
-pub(crate) fn call(roots: &Roots, id: &str) -> Vec<(UnixStream, Request)> {
-    let directory = roots.ahead();
+pub(crate) fn connect_waiting_clients(roots: &Roots, id: &str) -> Vec<(UnixStream, Request)> {
+    let directory = roots.early_attach_dir();
     // Without the directory, no client has ever waited.
     let Ok(entries) = fs::read_dir(&directory) else { return Vec::new() };
     let mut called = Vec::new();
@@ -167,22 +173,22 @@ pub(crate) fn call(roots: &Roots, id: &str) -> Vec<(UnixStream, Request)> {
         let request: Option<Request> = files::load(&entry.path()).ok().flatten();
         // The connection fails if the client was killed.
         let socket = files::open_socket(&directory, &format!("{name}.sock"), UnixStream::connect).ok();
-        forget(roots, id, name);
+        remove_registration(roots, id, name);
         called.extend(socket.zip(request));
     }
     called
 }
 
 /// Tells the clients that wait for a container that it will not start.
-pub(crate) fn turn_away(roots: &Roots, id: &str) {
-    for (mut socket, _) in call(roots, id) {
+pub(crate) fn reject_waiting_clients(roots: &Roots, id: &str) {
+    for (mut socket, _) in connect_waiting_clients(roots, id) {
         let refusal = control::frame(kind::REFUSED, b"the container was not started");
         std::io::Write::write_all(&mut socket, &refusal).ok();
     }
 }
 
-fn forget(roots: &Roots, id: &str, name: &str) {
+fn remove_registration(roots: &Roots, id: &str, name: &str) {
     for file in [format!("{id}.{name}"), format!("{name}.sock")] {
-        files::remove_file(&roots.ahead().join(file)).ok();
+        files::remove_file(&roots.early_attach_dir().join(file)).ok();
     }
 }

@@ -37,12 +37,12 @@ impl FramedSocket {
     }
 
     /// Has nothing more to do with the other side.
-    pub(crate) fn cut_off(&mut self) {
+    pub(crate) fn disconnect(&mut self) {
         self.gone = true;
     }
 
     /// Bytes that wait to be sent.
-    pub(crate) fn waiting(&self) -> usize {
+    pub(crate) fn pending_bytes(&self) -> usize {
         self.output.len()
     }
 

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use crate::error::{Error, Result};
 use crate::kernel::process::ProcessId;
-use crate::records::state::KILLED;
-use crate::records::state::SETTLE_PATIENCE;
+use crate::records::state::EXIT_CODE_KILLED;
+use crate::records::state::SHIM_TRANSITION_TIMEOUT;
 use crate::runtime::Runtime;
 
 /// How long a shim that hung up may take to end, before it counts as one that lives on.
-const DEATH_PATIENCE: Duration = Duration::from_secs(5);
+const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Runtime {
     /// The exit code of the run that `shim` supervised, after repairing what it left.
@@ -23,32 +23,32 @@ impl Runtime {
     pub(crate) fn after_hang_up(&self, id: &str, shim: Option<ProcessId>) -> Result<i32> {
         let began = Instant::now();
         loop {
-            let Some((_, state)) = self.load(id)? else { return Ok(KILLED) };
+            let Some((_, state)) = self.load(id)? else { return Ok(EXIT_CODE_KILLED) };
             match state.shim.filter(|now| now.is_alive()) {
                 None => break,
-                Some(now) if is_another(now, shim) => return Ok(KILLED),
-                Some(_) if state.status.is_active() && began.elapsed() > DEATH_PATIENCE => {
+                Some(now) if is_different_shim(now, shim) => return Ok(EXIT_CODE_KILLED),
+                Some(_) if state.status.is_active() && began.elapsed() > SHIM_EXIT_TIMEOUT => {
                     return Err(Error::HungUp(id.to_owned()));
                 }
-                Some(_) if began.elapsed() > SETTLE_PATIENCE => return Err(Error::Busy(id.to_owned())),
+                Some(_) if began.elapsed() > SHIM_TRANSITION_TIMEOUT => return Err(Error::Busy(id.to_owned())),
                 Some(_) => sleep(Duration::from_millis(10)),
             }
         }
         let lock = match self.lock(id) {
-            Err(Error::NoSuchContainer(_)) => return Ok(KILLED),
+            Err(Error::NoSuchContainer(_)) => return Ok(EXIT_CODE_KILLED),
             lock => lock?,
         };
         if self.heal_and_resume(id, lock)? {
-            return Ok(KILLED);
+            return Ok(EXIT_CODE_KILLED);
         }
         Ok(match self.load(id)? {
-            Some((_, state)) if !state.shim.is_some_and(|now| is_another(now, shim)) => state.exit_code,
-            _ => KILLED,
+            Some((_, state)) if !state.shim.is_some_and(|now| is_different_shim(now, shim)) => state.exit_code,
+            _ => EXIT_CODE_KILLED,
         })
     }
 }
 
 /// Whether the shim supervises a later run, started by the process that repaired the previous one.
-fn is_another(now: ProcessId, before: Option<ProcessId>) -> bool {
+fn is_different_shim(now: ProcessId, before: Option<ProcessId>) -> bool {
     before.is_some_and(|before| before != now)
 }

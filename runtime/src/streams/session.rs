@@ -4,7 +4,7 @@
 //! [`Input`](super::codec::Input) and [`OutputDecoder`](super::codec::OutputDecoder) for the bytes. The peer is the
 //! container's shim or the `exec` helper.
 //!
-//! The program may also be on another machine, to which the socket's bytes are carried: [`Session::elsewhere`].
+//! The program may also be on another machine, to which the socket's bytes are carried: [`Session::remote`].
 //!
 //! A session may be dropped at any time: the program runs on, and what it prints goes where it would go without a client
 //! (the log of a container; nowhere for an executed program).
@@ -30,10 +30,10 @@ pub struct Session {
 
 /// Who is at the other end of a session.
 #[derive(Debug, Clone)]
-pub struct Peer(Kind);
+pub struct Peer(PeerKind);
 
 #[derive(Debug, Clone)]
-enum Kind {
+enum PeerKind {
     /// The shim of a container: its first process' streams.
     Shim { runtime: Box<Runtime>, id: String, shim: Option<ProcessId> },
     /// The process behind `exec`; the program is its child.
@@ -59,34 +59,40 @@ pub trait FarEnd: std::fmt::Debug + Send + Sync {
 
 impl Session {
     /// To a container's own program.
-    pub(crate) fn of_container(
+    pub(crate) fn for_container(
         runtime: Runtime,
         id: String,
         shim: Option<ProcessId>,
         socket: UnixStream,
     ) -> Result<Self> {
-        Self::new(socket, Kind::Shim { runtime: Box::new(runtime), id, shim })
+        Self::new(socket, PeerKind::Shim { runtime: Box::new(runtime), id, shim })
     }
 
     /// To an executed program.
-    pub(crate) fn of_exec(id: String, program: ProcessId, socket: UnixStream) -> Result<Self> {
-        Self::new(socket, Kind::Exec { id, program })
+    pub(crate) fn for_exec(id: String, program: ProcessId, socket: UnixStream) -> Result<Self> {
+        Self::new(socket, PeerKind::Exec { id, program })
     }
 
     /// A session with a process on another host: `socket` carries the same frames as a session on that host.
     ///
     /// # Errors
     /// The socket cannot be made non-blocking.
-    pub fn elsewhere(socket: UnixStream, far: Arc<dyn FarEnd>, terminal: bool, takes_input: bool) -> Result<Self> {
-        Ok(Self::new(socket, Kind::Elsewhere(far))?.with(terminal, takes_input, Vec::new()))
+    pub fn remote(socket: UnixStream, far: Arc<dyn FarEnd>, terminal: bool, takes_input: bool) -> Result<Self> {
+        Ok(Self::new(socket, PeerKind::Elsewhere(far))?.with_settings(terminal, takes_input, Vec::new()))
     }
 
-    fn new(socket: UnixStream, kind: Kind) -> Result<Self> {
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `remote`")]
+    pub fn elsewhere(socket: UnixStream, far: Arc<dyn FarEnd>, terminal: bool, takes_input: bool) -> Result<Self> {
+        Self::remote(socket, far, terminal, takes_input)
+    }
+
+    fn new(socket: UnixStream, kind: PeerKind) -> Result<Self> {
         socket.set_nonblocking(true).map_err(Error::system("make the socket non-blocking"))?;
         Ok(Self { socket, peer: Peer(kind), terminal: false, takes_input: false, warnings: Vec::new() })
     }
 
-    pub(crate) fn with(self, terminal: bool, takes_input: bool, warnings: Vec<String>) -> Self {
+    pub(crate) fn with_settings(self, terminal: bool, takes_input: bool, warnings: Vec<String>) -> Self {
         Self { terminal, takes_input, warnings, ..self }
     }
 
@@ -135,25 +141,25 @@ impl Peer {
     /// [`Error::InvalidSignal`]; the shim does not answer.
     pub fn signal(&self, number: i32) -> Result<()> {
         match &self.0 {
-            Kind::Shim { runtime, id, .. } => match runtime.signal(id, &number.to_string()) {
+            PeerKind::Shim { runtime, id, .. } => match runtime.signal(id, &number.to_string()) {
                 Err(Error::NotRunning(_) | Error::NoSuchContainer(_)) => Ok(()),
                 other => other,
             },
-            Kind::Exec { program, .. } => {
+            PeerKind::Exec { program, .. } => {
                 if !(1..=64).contains(&number) {
                     return Err(Error::InvalidSignal(number.to_string()));
                 }
                 process::signal(*program, number).map_err(Error::system("kill"))
             }
-            Kind::Elsewhere(far) => far.signal(number),
+            PeerKind::Elsewhere(far) => far.signal(number),
         }
     }
 
     /// The process id that an executed program has on this machine.
     pub fn pid(&self) -> Option<i32> {
         match &self.0 {
-            Kind::Exec { program, .. } => Some(program.pid),
-            Kind::Shim { .. } | Kind::Elsewhere(_) => None,
+            PeerKind::Exec { program, .. } => Some(program.pid),
+            PeerKind::Shim { .. } | PeerKind::Elsewhere(_) => None,
         }
     }
 
@@ -164,9 +170,9 @@ impl Peer {
     /// [`Error::HungUp`]: it runs on, this client was too slow; [`Error::ExecLost`].
     pub fn after_hang_up(&self) -> Result<i32> {
         match &self.0 {
-            Kind::Shim { runtime, id, shim } => runtime.after_hang_up(id, *shim),
-            Kind::Exec { id, .. } => Err(Error::ExecLost(id.clone())),
-            Kind::Elsewhere(far) => far.after_hang_up(),
+            PeerKind::Shim { runtime, id, shim } => runtime.after_hang_up(id, *shim),
+            PeerKind::Exec { id, .. } => Err(Error::ExecLost(id.clone())),
+            PeerKind::Elsewhere(far) => far.after_hang_up(),
         }
     }
 }

@@ -11,13 +11,13 @@ use crate::error::Result;
 use crate::kernel::cgroup::{Paths, Stats, Usage};
 use crate::kernel::process::ProcessId;
 use crate::records::config::ContainerRecord;
-use crate::records::transitions::Verb;
+use crate::records::transitions::Operation;
 use crate::runtime::Runtime;
 
 /// Index of the received bytes among an interface's counters.
-const RECEIVED: usize = 0;
+const RX_BYTES_INDEX: usize = 0;
 /// Index of the sent bytes.
-const SENT: usize = 8;
+const TX_BYTES_INDEX: usize = 8;
 
 /// What a container uses, at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -120,7 +120,7 @@ impl Runtime {
             name: record.name.clone(),
             read: crate::kernel::process::now(),
             cgroup,
-            interfaces: state.init.map(|init| interfaces(&traffic(init))).unwrap_or_default(),
+            interfaces: state.init.map(|init| parse_interface_traffic(&read_net_dev(init))).unwrap_or_default(),
             cpus_ns: procfs::processor_nanoseconds(),
             cpus: procfs::processor_count(),
             memory_total: procfs::memory_total_bytes(),
@@ -137,9 +137,9 @@ impl Runtime {
             return Ok(None);
         }
         let counted = self.counters(&record)?.usage()?;
-        let traffic = state.init.map(traffic).unwrap_or_default();
+        let traffic = state.init.map(read_net_dev).unwrap_or_default();
         let sum = |way: usize| counters(&traffic).filter_map(|(_, mut found)| found.nth(way)).sum();
-        Ok(Some(UsageSample { counted, received_bytes: sum(RECEIVED), sent_bytes: sum(SENT) }))
+        Ok(Some(UsageSample { counted, received_bytes: sum(RX_BYTES_INDEX), sent_bytes: sum(TX_BYTES_INDEX) }))
     }
 
     fn counters(&self, record: &ContainerRecord) -> Result<Paths> {
@@ -152,10 +152,10 @@ impl Runtime {
     /// [`crate::Error::NotRunning`], or no cgroups.
     pub fn top(&self, name_or_id: &str) -> Result<Vec<TopRow>> {
         let (record, state) = self.record(name_or_id)?;
-        Verb::Top.require(state.status, &record.id)?;
-        let cgroup = Paths::of_running(&self.cgroup(&record))?;
-        let mut pids = match state.init.filter(|_| cgroup.is_nowhere()) {
-            Some(init) => companions(init.pid),
+        Operation::Top.require(state.status, &record.id)?;
+        let cgroup = Paths::find_for_running(&self.cgroup(&record))?;
+        let mut pids = match state.init.filter(|_| cgroup.has_no_cgroups()) {
+            Some(init) => pids_in_same_namespace(init.pid),
             None => cgroup.processes()?,
         };
         pids.sort_unstable();
@@ -165,7 +165,7 @@ impl Runtime {
 }
 
 /// A container's processes by its first one: those in the same process id namespace, or that one alone where it is the host's.
-fn companions(first: i32) -> Vec<i32> {
+fn pids_in_same_namespace(first: i32) -> Vec<i32> {
     let namespace = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
     let own = namespace(&first.to_string());
     if own.is_none() || own == namespace("self") {
@@ -177,11 +177,11 @@ fn companions(first: i32) -> Vec<i32> {
 }
 
 /// What the kernel tells of the interfaces that a process sees.
-fn traffic(process: ProcessId) -> String {
+fn read_net_dev(process: ProcessId) -> String {
     fs::read_to_string(format!("/proc/{}/net/dev", process.pid)).unwrap_or_default()
 }
 
-/// Reads /proc/PID/net/dev: each interface but the loopback, and its counters, from [`RECEIVED`] and from [`SENT`] on.
+/// Reads /proc/PID/net/dev: each interface but the loopback, and its counters, from [`RX_BYTES_INDEX`] and from [`TX_BYTES_INDEX`] on.
 fn counters(text: &str) -> impl Iterator<Item = (&str, impl Iterator<Item = u64>)> {
     text.lines().filter_map(|line| {
         let (name, counters) = line.split_once(':')?;
@@ -190,14 +190,14 @@ fn counters(text: &str) -> impl Iterator<Item = (&str, impl Iterator<Item = u64>
     })
 }
 
-fn interfaces(text: &str) -> BTreeMap<String, InterfaceTraffic> {
+fn parse_interface_traffic(text: &str) -> BTreeMap<String, InterfaceTraffic> {
     let traffic = |(name, counters): (&str, _)| {
         let counters: Vec<u64> = Iterator::collect(counters);
         let way = |first: usize| {
             let counter = |index: usize| counters.get(first + index).copied().unwrap_or(0);
             Traffic { bytes: counter(0), packets: counter(1), errors: counter(2), dropped: counter(3) }
         };
-        (name.to_owned(), InterfaceTraffic { received: way(RECEIVED), sent: way(SENT) })
+        (name.to_owned(), InterfaceTraffic { received: way(RX_BYTES_INDEX), sent: way(TX_BYTES_INDEX) })
     };
     counters(text).map(traffic).collect()
 }
@@ -245,7 +245,7 @@ mod tests {
     fn interfaces_but_the_loopback_are_told_each() {
         let text = "Inter-| Receive | Transmit\n face |bytes ...\n    lo: 9 0 0 0 0 0 0 0 9 0\n  eth0: 100 1 2 3 0 0 0 0 7 1\n\
                     eth1:5 1 0 0 0 0 0 0 3 1\n";
-        let told = interfaces(text);
+        let told = parse_interface_traffic(text);
         assert_eq!(told.keys().collect::<Vec<_>>(), ["eth0", "eth1"]);
         let received = Traffic { bytes: 100, packets: 1, errors: 2, dropped: 3 };
         assert_eq!((told["eth0"].received, told["eth0"].sent.bytes, told["eth1"].sent.bytes), (received, 7, 3));
@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn of_the_hosts_processes_only_the_first_is_a_containers() {
         let own = std::process::id() as i32;
-        assert_eq!(companions(own), [own]);
+        assert_eq!(pids_in_same_namespace(own), [own]);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The host side of a container process's standard streams: pipes, or the master of its terminal.
 //!
 //! Held by the shim for the container's main process, and by the `exec` helper for the one it runs. Nothing here
-//! blocks; the caller bounds pending input by checking [`StreamEnds::input_is_full`] before reading more.
+//! blocks; the caller bounds pending input by checking [`HostStdio::input_is_full`] before reading more.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -19,7 +19,7 @@ const STDIN_MAX: usize = 64 << 10;
 
 /// Our ends.
 #[derive(Debug, Default)]
-pub(crate) struct StreamEnds {
+pub(crate) struct HostStdio {
     stdin: Option<File>,
     stdin_waiting: Vec<u8>,
     stdin_ends: bool,
@@ -36,7 +36,7 @@ fn non_blocking(fd: OwnedFd) -> io::Result<File> {
     Ok(File::from(fd))
 }
 
-impl StreamEnds {
+impl HostStdio {
     /// Both ends of what a program is to have.
     pub(crate) fn new(terminal: bool, stdin_open: bool) -> io::Result<(Self, Stdio)> {
         if terminal {
@@ -167,7 +167,7 @@ mod tests {
     #[test]
     fn a_terminal_that_nobody_has_for_a_while_is_read_on() {
         let OpenptyResult { master, slave } = openpty(None, None).unwrap();
-        let (mut ends, _) = StreamEnds::new(true, false).unwrap();
+        let (mut ends, _) = HostStdio::new(true, false).unwrap();
         ends.set_terminal(master, false).unwrap();
         let mut buffer = [0; 16];
         let mut say = |program: OwnedFd, text: &str| {

@@ -183,7 +183,7 @@ fn who_comes_before_the_program_misses_nothing(node: &Node) {
     // One life after the other.
     for _ in 0..2 {
         let attach = || awaited(node.runtime.attach_ahead(&id, outputs));
-        let clients = [attach(), attach(), awaited(node.runtime.end_ahead(&id))];
+        let clients = [attach(), attach(), awaited(node.runtime.wait_for_next_exit(&id))];
         assert!(clients.iter().all(|client| client.accept().unwrap().is_none()));
         node.runtime.start(&id).unwrap();
         let told = clients.map(|client| {
@@ -199,12 +199,12 @@ fn who_comes_before_the_program_misses_nothing(node: &Node) {
 
 fn who_waits_in_vain_is_told(node: &Node) {
     let id = node.create(&node.config(&["true"]));
-    let client = awaited(node.runtime.end_ahead(&id));
+    let client = awaited(node.runtime.wait_for_next_exit(&id));
     node.runtime.remove(&id, &RemoveOptions::default()).unwrap();
     let session = client.accept().unwrap().unwrap();
     let (mut decoder, mut said, mut socket) = (OutputDecoder::default(), Vec::new(), session.socket());
     socket.read_to_end(&mut said).unwrap();
     decoder.push(&said);
     assert!(matches!(decoder.decode(), Err(Error::Refused(_))));
-    assert!(node.runtime.end_ahead(&id).is_err());
+    assert!(node.runtime.wait_for_next_exit(&id).is_err());
 }

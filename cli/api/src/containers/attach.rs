@@ -16,20 +16,20 @@ use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 
 use super::logs;
-use super::session::{Silence, Typist, cut_off, keys, shown};
+use super::session::{StdinEofAction, StdinForwarder, frame_output, parse_detach_keys, to_io_error};
 use crate::Node;
 use crate::failure::Result;
 use crate::frames::Framing;
-use crate::hijack::{Hijack, LOOK_AGAIN, Typed};
-use crate::query::{Flag, Ignored, Query};
+use crate::hijack::{ClientReader, Hijack, LIVENESS_PROBE_INTERVAL};
+use crate::query::{Flag, IgnoredBody, Query};
 use crate::version::Version;
 
 /// What a client is sent.
-type Pieces = BoxStream<'static, io::Result<Bytes>>;
+type OutputChunks = BoxStream<'static, io::Result<Bytes>>;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Asked {
+pub(super) struct AttachParams {
     logs: Flag,
     stream: Flag,
     stdin: Flag,
@@ -44,14 +44,14 @@ pub(super) async fn attach(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
-    Query(asked): Query<Asked>,
+    Query(asked): Query<AttachParams>,
     request: Request,
 ) -> Result<Response> {
-    let (hijack, Ignored) = Hijack::after(request).await?;
-    let attached = Attached::new(&node, &id, &asked).await?;
-    let framing = Framing::of_terminal(attached.has_terminal);
+    let (hijack, IgnoredBody) = Hijack::read_request(request).await?;
+    let attached = PreparedAttach::new(&node, &id, &asked).await?;
+    let framing = Framing::for_terminal(attached.has_terminal);
     let silence = attached.silence;
-    let connected = move |typed| attached.pieces(typed, silence, framing);
+    let connected = move |typed| attached.into_output_stream(typed, silence, framing);
     Ok(hijack.connect(framing.content_type(version), connected))
 }
 
@@ -60,19 +60,23 @@ pub(super) async fn attach_websocket(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
-    Query(asked): Query<Asked>,
+    Query(asked): Query<AttachParams>,
     upgrade: WebSocketUpgrade,
 ) -> Result<Response> {
     // Before API 1.42, a client could not select streams.
     let all = Flag(version < Version(42));
     let or_all = |flag: Flag| Flag(flag.0 || all.0);
-    let asked =
-        Asked { stdin: or_all(asked.stdin), stdout: or_all(asked.stdout), stderr: or_all(asked.stderr), ..asked };
-    let attached = Attached::new(&node, &id, &asked).await?;
-    Ok(upgrade.on_upgrade(move |socket| talk(socket, attached, version)))
+    let asked = AttachParams {
+        stdin: or_all(asked.stdin),
+        stdout: or_all(asked.stdout),
+        stderr: or_all(asked.stderr),
+        ..asked
+    };
+    let attached = PreparedAttach::new(&node, &id, &asked).await?;
+    Ok(upgrade.on_upgrade(move |socket| serve_websocket(socket, attached, version)))
 }
 
-async fn talk(socket: WebSocket, attached: Attached, version: Version) {
+async fn serve_websocket(socket: WebSocket, attached: PreparedAttach, version: Version) {
     let (mut sink, messages) = socket.split();
     let typed = messages.filter_map(|message| {
         future::ready(match message {
@@ -84,12 +88,12 @@ async fn talk(socket: WebSocket, attached: Attached, version: Version) {
     });
     let typed = Box::new(StreamReader::new(Box::pin(typed)));
     // Closing the websocket detaches the client.
-    let mut pieces = attached.pieces(typed, Silence::Leaves, Framing::Raw);
+    let mut pieces = attached.into_output_stream(typed, StdinEofAction::Leaves, Framing::Raw);
     let mut rest = Vec::new();
     loop {
         // Cancel safe: a piece is taken as a whole, or left.
-        let message = match timeout(LOOK_AGAIN, pieces.next()).await {
-            Ok(Some(Ok(piece))) => message(piece, &mut rest, version),
+        let message = match timeout(LIVENESS_PROBE_INTERVAL, pieces.next()).await {
+            Ok(Some(Ok(piece))) => to_websocket_message(piece, &mut rest, version),
             Ok(_) => break,
             Err(_) => Message::Ping(Bytes::new()),
         };
@@ -102,7 +106,7 @@ async fn talk(socket: WebSocket, attached: Attached, version: Version) {
 
 /// Wraps output in a websocket message: binary, or text before API 1.28. For text, `rest` buffers a UTF-8 character
 /// split across chunks.
-fn message(piece: Bytes, rest: &mut Vec<u8>, version: Version) -> Message {
+fn to_websocket_message(piece: Bytes, rest: &mut Vec<u8>, version: Version) -> Message {
     if version >= Version(28) {
         return Message::Binary(piece);
     }
@@ -115,9 +119,9 @@ fn message(piece: Bytes, rest: &mut Vec<u8>, version: Version) -> Message {
 }
 
 /// An attach request that is set up but not yet connected to the client.
-struct Attached {
+struct PreparedAttach {
     has_terminal: bool,
-    silence: Silence,
+    silence: StdinEofAction,
     /// Logged output so far.
     said: logs::Entries,
     /// Live output from now on.
@@ -125,9 +129,9 @@ struct Attached {
     keys: Option<Vec<u8>>,
 }
 
-impl Attached {
-    async fn new(node: &Node, id: &str, asked: &Asked) -> Result<Self> {
-        let keys = keys(&asked.detach_keys)?;
+impl PreparedAttach {
+    async fn new(node: &Node, id: &str, asked: &AttachParams) -> Result<Self> {
+        let keys = parse_detach_keys(&asked.detach_keys)?;
         // A client that only reads the logs is not attached to stdin.
         let stdin = asked.stdin.0 && asked.stream.0;
         let wanted = Attach { stdin, stdout: asked.stdout.0, stderr: asked.stderr.0 };
@@ -143,39 +147,43 @@ impl Attached {
         };
         Ok(Self {
             has_terminal: ahead.has_terminal,
-            silence: Silence::of(ahead.takes_input, ahead.ends_input),
+            silence: StdinEofAction::from_flags(ahead.takes_input, ahead.ends_input),
             said,
             ahead: Some(ahead).filter(|_| asked.stream.0),
             keys,
         })
     }
 
-    fn pieces(self, typed: Typed, silence: Silence, framing: Framing) -> Pieces {
+    fn into_output_stream(self, typed: ClientReader, silence: StdinEofAction, framing: Framing) -> OutputChunks {
         let said = self.said.map(move |entry| match entry {
-            Ok(entry) => Ok(framing.frame(logs::channel(entry.stream), &entry.line)),
-            Err(error) => Err(cut_off(&error)),
+            Ok(entry) => Ok(framing.frame(logs::to_channel(entry.stream), &entry.line)),
+            Err(error) => Err(to_io_error(&error)),
         });
         let Some(ahead) = self.ahead else { return said.boxed() };
         let keys = self.has_terminal.then(|| DetachKeys::new(self.keys.as_deref()));
-        said.chain(talked(ahead, Typist { typed, keys, silence }, framing)).boxed()
+        said.chain(stream_attached_output(ahead, StdinForwarder { typed, keys, silence }, framing)).boxed()
     }
 }
 
 /// Streams the process's output until it exits or the client detaches. If the container has yet to start, the stream
 /// begins with its first byte.
-fn talked(ahead: Attachment, typist: Typist, framing: Framing) -> impl Stream<Item = io::Result<Bytes>> + Send {
+fn stream_attached_output(
+    ahead: Attachment,
+    typist: StdinForwarder,
+    framing: Framing,
+) -> impl Stream<Item = io::Result<Bytes>> + Send {
     let begun = async move {
-        let session = match ahead.session().await {
+        let session = match ahead.await_session().await {
             Ok(session) => session,
-            Err(error) => return stream::iter([Err(cut_off(&error))]).left_stream(),
+            Err(error) => return stream::iter([Err(to_io_error(&error))]).left_stream(),
         };
         let input = session.input();
         let left = async move {
-            if typist.type_into(&input).await {
+            if typist.forward_to(&input).await {
                 input.send(Input::Leave).await.ok();
             }
         };
-        let pieces = session.outputs().filter_map(move |output| future::ready(shown(output, framing)));
+        let pieces = session.outputs().filter_map(move |output| future::ready(frame_output(output, framing)));
         pieces.take_until(left).right_stream()
     };
     stream::once(begun).flatten()
@@ -189,7 +197,8 @@ mod tests {
     fn a_websocket_had_text_before_version_1_28() {
         let told = |version| {
             let mut rest = Vec::new();
-            [&b"a\xc3"[..], b"\xa4\xff", b"b"].map(|piece| message(piece.into(), &mut rest, Version(version)))
+            [&b"a\xc3"[..], b"\xa4\xff", b"b"]
+                .map(|piece| to_websocket_message(piece.into(), &mut rest, Version(version)))
         };
         assert_eq!(told(27), ["a", "\u{e4}\u{fffd}", "b"].map(|text| Message::Text(text.into())));
         assert_eq!(told(28), [&b"a\xc3"[..], b"\xa4\xff", b"b"].map(|piece| Message::Binary(piece.into())));

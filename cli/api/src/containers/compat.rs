@@ -15,7 +15,7 @@ const NO_KERNEL_MEMORY: &str = "Your kernel does not support kernel memory limit
 ///
 /// # Errors
 /// The request uses a field that its API version no longer supports.
-pub(super) fn read(request: &mut CreateContainer, version: Version) -> Result<Vec<String>> {
+pub(super) fn upgrade_create_request(request: &mut CreateContainer, version: Version) -> Result<Vec<String>> {
     request.binds_writable_below = version < Version(44);
     let host = request.body.host_config.get_or_insert_default();
     if version < Version(25) {
@@ -26,7 +26,7 @@ pub(super) fn read(request: &mut CreateContainer, version: Version) -> Result<Ve
         "shareable".clone_into(&mut host.ipc_mode);
     }
     if version < Version(42) {
-        forget_strange_options(host);
+        drop_mismatched_mount_options(host);
     }
     let mut warnings = Vec::new();
     if host.resources.kernel_memory.is_some_and(|bytes| bytes > 0) {
@@ -40,12 +40,12 @@ pub(super) fn read(request: &mut CreateContainer, version: Version) -> Result<Ve
         return Err(Failure::bad_request(words));
     }
     host.resources.kernel_memory_tcp = None;
-    warnings.extend(unbound_ports(host));
+    warnings.extend(unbound_ports_warning(host));
     Ok(warnings)
 }
 
 /// Clears fields that could not be updated in this API version, but that clients sent anyway as zero or an empty list.
-pub(super) fn read_update(resources: &mut Resources, version: Version) {
+pub(super) fn upgrade_update_request(resources: &mut Resources, version: Version) {
     if version < Version(40) {
         resources.pids_limit = None;
     }
@@ -59,7 +59,7 @@ pub(super) fn read_update(resources: &mut Resources, version: Version) {
 }
 
 /// Older API versions ignored mount options that belong to another mount type.
-fn forget_strange_options(host: &mut HostConfig) {
+fn drop_mismatched_mount_options(host: &mut HostConfig) {
     for mount in host.mounts.iter_mut().flatten() {
         let is = |kind: &str| mount.kind.eq_ignore_ascii_case(kind);
         let (is_volume, is_tmpfs) = (is("volume"), is("tmpfs"));
@@ -68,7 +68,7 @@ fn forget_strange_options(host: &mut HostConfig) {
     }
 }
 
-fn unbound_ports(host: &HostConfig) -> Option<String> {
+fn unbound_ports_warning(host: &HostConfig) -> Option<String> {
     let ports = host.port_bindings.iter().flat_map(|ports| ports.iter());
     let unbound = ports.filter(|(_, bindings)| bindings.iter().flatten().next().is_none()).map(|(port, _)| port);
     let unbound = unbound.collect::<Vec<_>>().join(", ");
@@ -90,7 +90,7 @@ mod tests {
     /// The request as it is understood, and what is said of it.
     fn understood(version: u16, body: Value) -> Result<(CreateContainer, Vec<String>)> {
         let mut request = CreateContainer { body: serde_json::from_value(body).unwrap(), ..CreateContainer::default() };
-        let warnings = read(&mut request, Version(version))?;
+        let warnings = upgrade_create_request(&mut request, Version(version))?;
         Ok((request, warnings))
     }
 
@@ -123,7 +123,7 @@ mod tests {
                 "BlkioDeviceReadIOps": [], "BlkioDeviceWriteIOps": [],
             });
             let mut resources = serde_json::from_value(asked).unwrap();
-            read_update(&mut resources, Version(version));
+            upgrade_update_request(&mut resources, Version(version));
             serde_json::to_value(resources).unwrap().as_object().unwrap().len()
         };
         assert_eq!([39, 40, 54, 55].map(changed), [1, 2, 2, 7]);

@@ -13,13 +13,13 @@ use skep_engine::{Error, ErrorKind};
 use super::compat;
 use crate::Node;
 use crate::failure::{Failure, Result};
-use crate::query::{Body, Filtered, Flag, Query};
-use crate::transfer::aside;
+use crate::query::{Body, FiltersParam, Flag, Query};
+use crate::transfer::run_blocking;
 use crate::version::Version;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Naming {
+pub(super) struct CreateParams {
     name: String,
     platform: String,
 }
@@ -28,15 +28,15 @@ pub(super) struct Naming {
 pub(super) async fn create(
     State(node): State<Node>,
     version: Version,
-    Query(asked): Query<Naming>,
+    Query(asked): Query<CreateParams>,
     Body(body): Body<CreateRequest>,
 ) -> Result<(StatusCode, Json<CreateResponse>)> {
     let given = |text: String| (!text.is_empty()).then_some(text);
     let (name, platform) = (given(asked.name), given(asked.platform));
     let mut request = CreateContainer { name, platform, body, ..CreateContainer::default() };
-    let warnings = compat::read(&mut request, version)?;
+    let warnings = compat::upgrade_create_request(&mut request, version)?;
     let engine = node.engine.clone();
-    let request = aside(move || {
+    let request = run_blocking(move || {
         engine.check_container(&request)?;
         let platform = PlatformChoice::read(request.platform.as_deref())?;
         engine.has_image(&request.body.config.image, &platform, PullPolicy::Never)?;
@@ -58,14 +58,14 @@ pub(super) async fn update(
     Path(id): Path<String>,
     Body(mut body): Body<UpdateRequest>,
 ) -> Result<Json<Value>> {
-    compat::read_update(&mut body.resources, version);
-    aside(move || node.engine.update_container(&id, &UpdateContainer::read(&body)?)).await?;
+    compat::upgrade_update_request(&mut body.resources, version);
+    run_blocking(move || node.engine.update_container(&id, &UpdateContainer::read(&body)?)).await?;
     Ok(Json(json!({ "Warnings": null })))
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct NewName {
+pub(super) struct RenameParams {
     name: String,
 }
 
@@ -73,18 +73,18 @@ pub(super) struct NewName {
 pub(super) async fn rename(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<NewName>,
+    Query(asked): Query<RenameParams>,
 ) -> Result<StatusCode> {
     if asked.name.is_empty() {
         return Err(Failure::bad_request("Neither old nor new names may be empty"));
     }
-    aside(move || node.engine.rename_container(&id, &asked.name)).await?;
+    run_blocking(move || node.engine.rename_container(&id, &asked.name)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Removal {
+pub(super) struct RemoveParams {
     v: Flag,
     force: Flag,
     link: Flag,
@@ -94,10 +94,10 @@ pub(super) struct Removal {
 pub(super) async fn remove(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<Removal>,
+    Query(asked): Query<RemoveParams>,
 ) -> Result<StatusCode> {
     if asked.link.0 {
-        aside(move || node.engine.remove_link(&id)).await?;
+        run_blocking(move || node.engine.remove_link(&id)).await?;
         return Ok(StatusCode::NO_CONTENT);
     }
     let how = RemoveContainer { force: asked.force.0, volumes: asked.v.0 };
@@ -109,14 +109,14 @@ pub(super) async fn remove(
 pub(super) async fn remove_link(
     node: State<Node>,
     Path((name, alias)): Path<(String, String)>,
-    query: Query<Removal>,
+    query: Query<RemoveParams>,
 ) -> Result<StatusCode> {
     remove(node, Path(format!("{name}/{alias}")), query).await
 }
 
 /// `POST /containers/prune`
-pub(super) async fn prune(State(node): State<Node>, Filtered(filters): Filtered) -> Result<Json<Value>> {
-    let pruned = aside(move || node.engine.prune_containers(&PruneContainers { filters })).await?;
+pub(super) async fn prune(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<Value>> {
+    let pruned = run_blocking(move || node.engine.prune_containers(&PruneContainers { filters })).await?;
     // Go encodes a nil slice as `null`.
     let deleted = (!pruned.containers_deleted.is_empty()).then_some(pruned.containers_deleted);
     Ok(Json(json!({ "ContainersDeleted": deleted, "SpaceReclaimed": pruned.space_reclaimed })))

@@ -17,15 +17,15 @@ use skep_engine::streams::DetachKeys;
 use skep_runtime::Output;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::execs::{Begun, Execs};
-use super::lifecycle::Size;
-use super::session::{Silence, Typist, keys, shown};
+use super::execs::{Execs, StartedExec};
+use super::lifecycle::ResizeParams;
+use super::session::{StdinEofAction, StdinForwarder, frame_output, parse_detach_keys};
 use crate::Node;
 use crate::failure::Result;
 use crate::frames::{Channel, Framing};
-use crate::hijack::{Hijack, Typed};
-use crate::query::{Body, Optional, Query};
-use crate::transfer::{AtWork, aside};
+use crate::hijack::{ClientReader, Hijack};
+use crate::query::{Body, OptionalBody, Query};
+use crate::transfer::{ActivityGuard, run_blocking};
 use crate::version::Version;
 
 /// `POST /containers/ID/exec`
@@ -35,8 +35,8 @@ pub(super) async fn create(
     Path(id): Path<String>,
     Body(asked): Body<ExecRequest>,
 ) -> Result<(StatusCode, Json<Value>)> {
-    keys(&asked.detach_keys)?;
-    let (asked, container, options) = aside(move || {
+    parse_detach_keys(&asked.detach_keys)?;
+    let (asked, container, options) = run_blocking(move || {
         let (container, options) = node.engine.prepare_exec(&id, &asked)?;
         Ok::<_, Error>((asked, container, options))
     })
@@ -53,12 +53,12 @@ pub(super) async fn start(
     Path(id): Path<String>,
     request: Request,
 ) -> Result<Response> {
-    let (hijack, Optional(how)) = Hijack::after::<Optional<StartRequest>>(request).await?;
+    let (hijack, OptionalBody(how)) = Hijack::read_request::<OptionalBody<StartRequest>>(request).await?;
     let exec = execs.find(&id)?;
     let (engine, container) = (node.engine.clone(), exec.container.clone());
-    aside(move || engine.require_exec(&container)).await?;
+    run_blocking(move || engine.require_exec(&container)).await?;
     // Taken here, where the calling client is known.
-    let at_work = AtWork::program();
+    let at_work = ActivityGuard::for_exec();
     let size = how.console_size.filter(|_| how.tty).map(|[rows, columns]| (rows, columns));
     if how.detach {
         return match execs.start(node.engine, exec, size, at_work)?.input.await {
@@ -66,29 +66,29 @@ pub(super) async fn start(
             Ok(Ok(_)) | Err(_) => Ok(StatusCode::OK.into_response()),
         };
     }
-    let framing = Framing::of_terminal(how.tty);
+    let framing = Framing::for_terminal(how.tty);
     let connected = move |typed| {
         let begun = execs.start(node.engine, Arc::clone(&exec), size, at_work);
-        talked(begun, &exec.asked, typed, framing)
+        stream_exec_output(begun, &exec.asked, typed, framing)
     };
     Ok(hijack.connect(framing.content_type(version), connected))
 }
 
 /// Streams the process's output until it exits or the client detaches, or the error if it did not start.
-fn talked(
-    begun: Result<Begun>,
+fn stream_exec_output(
+    begun: Result<StartedExec>,
     asked: &ExecRequest,
-    typed: Typed,
+    typed: ClientReader,
     framing: Framing,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send + use<> {
     let (stdout, stderr) = (asked.attach_stdout, asked.attach_stderr);
     // The keys were validated when the exec instance was created.
-    let keys = keys(&asked.detach_keys).unwrap_or_default();
+    let keys = parse_detach_keys(&asked.detach_keys).unwrap_or_default();
     let keys = asked.tty.then(|| DetachKeys::new(keys.as_deref()));
-    let typist = Typist { typed, keys, silence: Silence::of(asked.attach_stdin, !asked.tty) };
+    let typist = StdinForwarder { typed, keys, silence: StdinEofAction::from_flags(asked.attach_stdin, !asked.tty) };
     let refused = move |words: &str| Ok(framing.frame(Channel::Stdout, format!("{words}\r\n").as_bytes()));
     let talk = async move {
-        let Begun { input, outputs } = match begun {
+        let StartedExec { input, outputs } = match begun {
             Ok(begun) => begun,
             Err(failure) => return stream::iter([refused(failure.message())]).left_stream(),
         };
@@ -97,10 +97,10 @@ fn talked(
             Ok(Err(error)) => return stream::iter([refused(&chain_of(&error))]).left_stream(),
             Err(_) => return stream::iter([refused("the program was lost")]).left_stream(),
         };
-        let left = async move { typist.type_into(&input).await };
+        let left = async move { typist.forward_to(&input).await };
         let pieces = ReceiverStream::new(outputs).filter_map(move |output| {
             let is_wanted = if matches!(output, Output::Stderr(_)) { stderr } else { stdout };
-            future::ready(Some(output).filter(|_| is_wanted).and_then(|output| shown(Ok(output), framing)))
+            future::ready(Some(output).filter(|_| is_wanted).and_then(|output| frame_output(Ok(output), framing)))
         });
         pieces.take_until(left).right_stream()
     };
@@ -111,7 +111,7 @@ fn talked(
 pub(super) async fn resize(
     Extension(execs): Extension<Execs>,
     Path(id): Path<String>,
-    Query(size): Query<Size>,
+    Query(size): Query<ResizeParams>,
 ) -> Result<StatusCode> {
     let (rows, columns) = size.parse()?;
     execs.find(&id)?.resize(rows, columns).await;

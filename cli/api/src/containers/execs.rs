@@ -20,14 +20,14 @@ use tokio::time::sleep;
 use tokio_util::task::TaskTracker;
 
 use crate::failure::{Failure, Result};
-use crate::transfer::AtWork;
+use crate::transfer::ActivityGuard;
 
 /// Programs that are known at once; then the oldest one that does not run is forgotten.
-const KNOWN_MAX: usize = 1024;
+const MAX_EXECS: usize = 1024;
 /// How long an otherwise idle server stays up after the last exec exits, so that clients can read the exit code.
-const ASKED_ABOUT: Duration = Duration::from_secs(180);
+const LINGER_AFTER_EXIT: Duration = Duration::from_secs(180);
 /// Number of output chunks queued for a client.
-const WAITING: usize = 4;
+const OUTPUT_QUEUE_LEN: usize = 4;
 
 /// All exec instances, oldest first.
 #[derive(Clone, Default)]
@@ -70,7 +70,7 @@ enum Stage {
 }
 
 /// The starting client's handle on an exec process.
-pub(super) struct Begun {
+pub(super) struct StartedExec {
     /// Its input, once it runs; or why it does not.
     pub(super) input: oneshot::Receiver<Result<SessionInput, Error>>,
     /// Its output. Dropping the receiver detaches the client.
@@ -86,7 +86,7 @@ impl Execs {
         let id = random_id();
         let options = ExecOptions { id: Some(id.clone()), ..options };
         let mut known = lock(&self.0.known);
-        if known.len() >= KNOWN_MAX {
+        if known.len() >= MAX_EXECS {
             let oldest = known.iter().position(|exec| !exec.is_running());
             let busy = || {
                 Failure::new(
@@ -110,7 +110,7 @@ impl Execs {
     }
 
     /// The IDs of a container's exec instances that have not exited.
-    pub(super) fn of_container(&self, id: &str) -> Option<Vec<String>> {
+    pub(super) fn active_ids_for_container(&self, id: &str) -> Option<Vec<String>> {
         let known = lock(&self.0.known);
         let own = known.iter().filter(|exec| exec.container == id && exec.exit_code().is_none());
         let ids: Vec<String> = own.map(|exec| exec.id.clone()).collect();
@@ -126,23 +126,23 @@ impl Execs {
         engine: Engine,
         exec: Arc<Exec>,
         size: Option<(u16, u16)>,
-        at_work: AtWork,
-    ) -> Result<Begun> {
-        let options = exec.take(size)?;
+        at_work: ActivityGuard,
+    ) -> Result<StartedExec> {
+        let options = exec.mark_starting(size)?;
         let (begun, input) = oneshot::channel();
-        let (shown, outputs) = mpsc::channel(WAITING);
+        let (shown, outputs) = mpsc::channel(OUTPUT_QUEUE_LEN);
         let execs = self.clone();
         drop(self.0.minders.spawn(async move {
-            mind(engine, exec, options, begun, shown).await;
+            supervise_exec(engine, exec, options, begun, shown).await;
             execs.linger(at_work);
         }));
-        Ok(Begun { input, outputs })
+        Ok(StartedExec { input, outputs })
     }
 
     /// Keeps the server up for a while after an exec exits, replacing the timer of the previous one.
-    fn linger(&self, at_work: AtWork) {
+    fn linger(&self, at_work: ActivityGuard) {
         let lingering = self.0.minders.spawn(async move {
-            sleep(ASKED_ABOUT).await;
+            sleep(LINGER_AFTER_EXIT).await;
             drop(at_work);
         });
         let former = lock(&self.0.lingering).replace(lingering.abort_handle());
@@ -154,7 +154,7 @@ impl Execs {
 
 impl Exec {
     /// Marks the instance as starting and returns its options. Fails if it was already started.
-    fn take(&self, size: Option<(u16, u16)>) -> Result<ExecOptions> {
+    fn mark_starting(&self, size: Option<(u16, u16)>) -> Result<ExecOptions> {
         let mut state = lock(&self.state);
         let refused = |words| Err(Failure::new(StatusCode::CONFLICT, format!("exec command {} {words}", self.id)));
         match state.stage {
@@ -191,7 +191,7 @@ impl Exec {
         input.send(Input::Window { rows, columns }).await.ok();
     }
 
-    async fn runs(&self, session: &AsyncSession) {
+    async fn mark_running(&self, session: &AsyncSession) {
         let (pid, input) = (session.pid().unwrap_or_default(), session.input());
         let size = {
             let mut state = lock(&self.state);
@@ -203,7 +203,7 @@ impl Exec {
         }
     }
 
-    fn ended(&self, exit_code: i32) {
+    fn mark_exited(&self, exit_code: i32) {
         lock(&self.state).stage = Stage::Ended(exit_code);
     }
 
@@ -237,7 +237,7 @@ impl Exec {
 }
 
 /// Runs an exec process, forwards its output while the client is connected, and records the exit code.
-async fn mind(
+async fn supervise_exec(
     engine: Engine,
     exec: Arc<Exec>,
     options: ExecOptions,
@@ -247,20 +247,20 @@ async fn mind(
     let session = match engine.exec(&exec.container, options).await {
         Ok(session) => session,
         Err(error) => {
-            exec.ended(error.exit_code());
+            exec.mark_exited(error.exit_code());
             begun.send(Err(error)).ok();
             return;
         }
     };
-    exec.runs(&session).await;
+    exec.mark_running(&session).await;
     begun.send(Ok(session.input())).ok();
-    let exit_code = hear(session, &shown).await;
+    let exit_code = forward_output(session, &shown).await;
     // Record the exit code before closing the output: a client inspects the exec as soon as the output ends.
-    exec.ended(exit_code);
+    exec.mark_exited(exit_code);
 }
 
 /// Forwards output until the process exits, and returns the exit code. Closes its stdin when the client disconnects.
-async fn hear(mut session: AsyncSession, shown: &mpsc::Sender<Output>) -> i32 {
+async fn forward_output(mut session: AsyncSession, shown: &mpsc::Sender<Output>) -> i32 {
     let input = session.input();
     // Concurrent with the reading: a process may not accept input until its output is drained.
     let mut left = pin!(async {
@@ -302,7 +302,7 @@ mod tests {
     use super::super::session::tests::connected;
     use super::*;
     use crate::serve::tests::node;
-    use crate::transfer::{PRESENT, Present};
+    use crate::transfer::{ActivityCounts, PRESENT};
 
     fn add(execs: &Execs, container: &str) -> String {
         let options = ExecOptions { args: vec!["sh".to_owned(), "-c".to_owned()], ..ExecOptions::default() };
@@ -314,27 +314,27 @@ mod tests {
         let execs = Execs::default();
         let id = add(&execs, "a");
         let exec = execs.find(&id).unwrap();
-        assert_eq!(execs.of_container("a"), Some(vec![id.clone()]));
-        assert_eq!(exec.take(Some((24, 80))).unwrap().terminal_size, Some((24, 80)));
-        assert!(exec.take(None).unwrap_err().message().ends_with("is already running"));
+        assert_eq!(execs.active_ids_for_container("a"), Some(vec![id.clone()]));
+        assert_eq!(exec.mark_starting(Some((24, 80))).unwrap().terminal_size, Some((24, 80)));
+        assert!(exec.mark_starting(None).unwrap_err().message().ends_with("is already running"));
         assert_eq!((exec.inspect().running, exec.inspect().exit_code), (true, None));
-        exec.ended(7);
-        assert!(exec.take(None).unwrap_err().message().ends_with("has already run"));
+        exec.mark_exited(7);
+        assert!(exec.mark_starting(None).unwrap_err().message().ends_with("has already run"));
         let told = exec.inspect();
         assert_eq!(
             (told.running, told.exit_code, told.process_config.arguments),
             (false, Some(7), vec!["-c".to_owned()])
         );
-        assert_eq!(execs.of_container("a"), None);
+        assert_eq!(execs.active_ids_for_container("a"), None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_server_stays_for_programs_and_a_while_for_how_the_last_has_ended() {
         let directory = tempfile::tempdir().unwrap();
-        let (execs, present) = (Execs::default(), watch::Sender::new(Present::default()));
+        let (execs, present) = (Execs::default(), watch::Sender::new(ActivityCounts::default()));
         let start = || {
             let exec = execs.find(&add(&execs, "nobody")).unwrap();
-            let at_work = PRESENT.sync_scope(present.clone(), AtWork::program);
+            let at_work = PRESENT.sync_scope(present.clone(), ActivityGuard::for_exec);
             execs.start(node(directory.path()).engine, exec, None, at_work).unwrap()
         };
         let begun = [start(), start()];
@@ -345,33 +345,33 @@ mod tests {
         }
         let ended = Instant::now();
         present.subscribe().wait_for(|present| present.programs == 1).await.unwrap();
-        assert!(ended.elapsed() < ASKED_ABOUT);
+        assert!(ended.elapsed() < LINGER_AFTER_EXIT);
         present.subscribe().wait_for(|present| present.programs == 0).await.unwrap();
-        assert!(ended.elapsed() >= ASKED_ABOUT);
+        assert!(ended.elapsed() >= LINGER_AFTER_EXIT);
     }
 
     #[tokio::test]
     async fn a_program_that_takes_no_input_is_heard_when_its_client_has_left() {
         let (session, mut far) = connected();
         assert!(session.input().send(Input::Stdin(&vec![0; 4 << 20])).now_or_never().is_none());
-        let (shown, outputs) = mpsc::channel(WAITING);
+        let (shown, outputs) = mpsc::channel(OUTPUT_QUEUE_LEN);
         drop(outputs);
         // More than the socket has room for.
         let said = [&b"1\0\0\x01\0"[..], &[0_u8; 256][..]].concat().repeat(16 << 10);
         let program = async move { far.write_all(&said).await.unwrap() };
-        let (exit_code, ()) = tokio::join!(hear(session, &shown), program);
+        let (exit_code, ()) = tokio::join!(forward_output(session, &shown), program);
         assert_eq!(exit_code, 0);
     }
 
     #[test]
     fn the_oldest_that_does_not_run_is_forgotten() {
         let execs = Execs::default();
-        let ids: Vec<String> = (0..KNOWN_MAX).map(|_| add(&execs, "a")).collect();
-        execs.find(&ids[0]).unwrap().take(None).unwrap();
+        let ids: Vec<String> = (0..MAX_EXECS).map(|_| add(&execs, "a")).collect();
+        execs.find(&ids[0]).unwrap().mark_starting(None).unwrap();
         let last = add(&execs, "a");
         assert!(execs.find(&ids[0]).is_ok() && execs.find(&ids[1]).is_err() && execs.find(&last).is_ok());
         for exec in lock(&execs.0.known).iter() {
-            exec.take(None).ok();
+            exec.mark_starting(None).ok();
         }
         execs.add("a".to_owned(), ExecRequest::default(), ExecOptions::default()).unwrap_err();
     }

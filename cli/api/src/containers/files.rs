@@ -15,7 +15,7 @@ use skep_runtime::Owner;
 use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::query::{Flag, Query};
-use crate::transfer::{aside, read, written};
+use crate::transfer::{read_body_blocking, run_blocking, stream_response};
 
 /// The response header that describes the file at the path.
 const PATH_STAT: &str = "x-docker-container-path-stat";
@@ -23,7 +23,7 @@ const PATH_STAT: &str = "x-docker-container-path-stat";
 /// Query parameters of the `archive` endpoints.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Place {
+pub(super) struct ArchiveParams {
     path: String,
     #[serde(rename = "copyUIDGID")]
     copy_uid_gid: Flag,
@@ -31,7 +31,7 @@ pub(super) struct Place {
     keeps_kinds: Flag,
 }
 
-impl Place {
+impl ArchiveParams {
     fn path(self) -> Result<String> {
         match self.path.is_empty() {
             true => Err(Failure::bad_request("bad parameter: path cannot be empty")),
@@ -44,54 +44,56 @@ impl Place {
 pub(super) async fn stat(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(place): Query<Place>,
+    Query(place): Query<ArchiveParams>,
 ) -> Result<impl IntoResponse> {
-    Ok([(PATH_STAT, told(&node, &id, &place.path()?).await?)])
+    Ok([(PATH_STAT, path_stat_header(&node, &id, &place.path()?).await?)])
 }
 
-async fn told(node: &Node, id: &str, path: &str) -> Result<HeaderValue> {
+async fn path_stat_header(node: &Node, id: &str, path: &str) -> Result<HeaderValue> {
     let (engine, id, path) = (node.engine.clone(), id.to_owned(), path.to_owned());
-    let stat = aside(move || engine.stat_in_container(&id, &path)).await?;
+    let stat = run_blocking(move || engine.stat_in_container(&id, &path)).await?;
     let text = serde_json::to_vec(&stat).unwrap_or_default();
     HeaderValue::try_from(STANDARD.encode(text)).map_err(|_| ErrorKind::Internal.into())
 }
 
 /// `GET /containers/ID/archive`
-pub(super) async fn pack(
+pub(super) async fn get_archive(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(place): Query<Place>,
+    Query(place): Query<ArchiveParams>,
 ) -> Result<Response> {
     let path = place.path()?;
-    let told = told(&node, &id, &path).await?;
-    let packing = written("application/x-tar", move |archive| node.engine.copy_from_container(&id, &path, archive));
+    let told = path_stat_header(&node, &id, &path).await?;
+    let packing =
+        stream_response("application/x-tar", move |archive| node.engine.copy_from_container(&id, &path, archive));
     let mut answer = packing.await?;
     answer.headers_mut().insert(PATH_STAT, told);
     Ok(answer)
 }
 
 /// `PUT /containers/ID/archive`
-pub(super) async fn unpack(
+pub(super) async fn put_archive(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(place): Query<Place>,
+    Query(place): Query<ArchiveParams>,
     body: Body,
 ) -> Result<StatusCode> {
     let owner = if place.copy_uid_gid.0 { Owner::User } else { Owner::OfArchive };
     let replaces = !place.keeps_kinds.0;
     let path = place.path()?;
-    read(body, move |archive| node.engine.copy_into_container(&id, &path, owner, replaces, archive)).await?;
+    read_body_blocking(body, move |archive| node.engine.copy_into_container(&id, &path, owner, replaces, archive))
+        .await?;
     Ok(StatusCode::OK)
 }
 
 /// `GET /containers/ID/export`
 pub(super) async fn export(State(node): State<Node>, Path(id): Path<String>) -> Result<Response> {
-    written("application/octet-stream", move |archive| node.engine.export_container(&id, archive)).await
+    stream_response("application/octet-stream", move |archive| node.engine.export_container(&id, archive)).await
 }
 
 /// `GET /containers/ID/changes`: written as they are found.
 pub(super) async fn changes(State(node): State<Node>, Path(id): Path<String>) -> Result<Response> {
-    written("application/json", move |answer| {
+    stream_response("application/json", move |answer| {
         let mut before = "[";
         node.engine.container_changes(&id, &mut |change| {
             answer.write_all(mem::replace(&mut before, ",").as_bytes())?;

@@ -13,17 +13,17 @@ use skep_engine::docker::image::Descriptor;
 use skep_engine::{Error, ErrorKind};
 
 use super::execs::Execs;
-use super::number;
+use super::parse_number_param;
 use crate::Node;
 use crate::failure::Result;
-use crate::images::descriptors;
-use crate::query::{Flag, Query, filters};
-use crate::response::{forget, forget_empty, value};
-use crate::transfer::aside;
+use crate::images::manifest_descriptors;
+use crate::query::{Flag, Query, parse_filters};
+use crate::response::{remove_empty_fields, remove_fields, to_json_value};
+use crate::transfer::run_blocking;
 use crate::version::Version;
 
 /// Top-level `NetworkSettings` fields for the default bridge, removed in API 1.52.
-const OF_BRIDGE: [&str; 14] = [
+const LEGACY_BRIDGE_FIELDS: [&str; 14] = [
     "Bridge",
     "HairpinMode",
     "LinkLocalIPv6Address",
@@ -45,7 +45,7 @@ const SUMMARY_BYTES: usize = 1200;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Wanted {
+pub(super) struct ListParams {
     all: Flag,
     limit: String,
     size: Flag,
@@ -53,23 +53,27 @@ pub(super) struct Wanted {
 }
 
 /// `GET /containers/json`
-pub(super) async fn list(State(node): State<Node>, version: Version, Query(asked): Query<Wanted>) -> Result<Response> {
+pub(super) async fn list(
+    State(node): State<Node>,
+    version: Version,
+    Query(asked): Query<ListParams>,
+) -> Result<Response> {
     // Some clients always say how many, and mean all by -1.
-    let limit = number::<i64>("limit", &asked.limit)?.and_then(|limit| usize::try_from(limit).ok());
+    let limit = parse_number_param::<i64>("limit", &asked.limit)?.and_then(|limit| usize::try_from(limit).ok());
     let request = ListContainers {
         all: asked.all.0,
         limit: limit.filter(|limit| *limit > 0),
         size: asked.size.0,
         brief: false,
-        filters: filters(Some(&asked.filters))?,
+        filters: parse_filters(Some(&asked.filters))?,
     };
-    let told = aside(move || {
+    let told = run_blocking(move || {
         let containers = node.engine.list_containers(&request)?;
         let images = || containers.iter().map(|container| container.image_id.as_str());
-        let manifests = descriptors(&node.engine, images(), version)?;
+        let manifests = manifest_descriptors(&node.engine, images(), version)?;
         let manifests: Vec<Option<Descriptor>> = images().map(|image| manifests.get(image).cloned()).collect();
         let listed = containers.into_iter().zip(manifests).map(|(container, image_manifest_descriptor)| Summary {
-            health: health(container.health, version),
+            health: health_for_version(container.health, version),
             image_manifest_descriptor,
             ..container
         });
@@ -84,20 +88,20 @@ pub(super) async fn list(State(node): State<Node>, version: Version, Query(asked
 }
 
 /// What a list of this version says of health checks.
-fn health(found: Option<SummaryHealth>, version: Version) -> Option<SummaryHealth> {
+fn health_for_version(found: Option<SummaryHealth>, version: Version) -> Option<SummaryHealth> {
     let none = || SummaryHealth { status: "none".to_owned(), failing_streak: 0 };
     (version >= Version(52)).then(|| found.unwrap_or_else(none))
 }
 
 fn add_manifest(container: &mut Value, manifest: Option<&Descriptor>) {
     if let Some(manifest) = manifest {
-        container["ImageManifestDescriptor"] = value(manifest);
+        container["ImageManifestDescriptor"] = to_json_value(manifest);
     }
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Detail {
+pub(super) struct InspectParams {
     size: Flag,
 }
 
@@ -107,7 +111,7 @@ pub(super) async fn inspect_link(
     execs: Extension<Execs>,
     version: Version,
     Path((name, alias)): Path<(String, String)>,
-    query: Query<Detail>,
+    query: Query<InspectParams>,
 ) -> Result<Json<Value>> {
     inspect(node, execs, version, Path(format!("{name}/{alias}")), query).await
 }
@@ -118,33 +122,33 @@ pub(super) async fn inspect(
     Extension(execs): Extension<Execs>,
     version: Version,
     Path(id): Path<String>,
-    Query(asked): Query<Detail>,
+    Query(asked): Query<InspectParams>,
 ) -> Result<Json<Value>> {
-    let inspected = aside(move || {
+    let inspected = run_blocking(move || {
         let container = node.engine.inspect_container(&id, asked.size.0)?;
-        let manifest = descriptors(&node.engine, [container.image.as_str()], version)?.into_values().next();
+        let manifest = manifest_descriptors(&node.engine, [container.image.as_str()], version)?.into_values().next();
         Ok::<_, Error>((container, manifest))
     });
     let (container, manifest) = inspected.await?;
-    let container = Container { exec_ids: execs.of_container(&container.id), ..container };
-    Ok(Json(inspected_as(container, manifest.as_ref(), version)))
+    let container = Container { exec_ids: execs.active_ids_for_container(&container.id), ..container };
+    Ok(Json(inspect_for_version(container, manifest.as_ref(), version)))
 }
 
-fn inspected_as(mut container: Container, manifest: Option<&Descriptor>, version: Version) -> Value {
+fn inspect_for_version(mut container: Container, manifest: Option<&Descriptor>, version: Version) -> Value {
     if version < Version(45) {
-        add_own_names(&mut container);
+        add_legacy_aliases(&mut container);
     }
-    let mut told = value(&container);
+    let mut told = to_json_value(&container);
     if version >= Version(52) {
-        forget(&mut told["NetworkSettings"], &OF_BRIDGE);
-        forget_empty(&mut told["Config"], &["OnBuild"]);
+        remove_fields(&mut told["NetworkSettings"], &LEGACY_BRIDGE_FIELDS);
+        remove_empty_fields(&mut told["Config"], &["OnBuild"]);
     }
     add_manifest(&mut told, manifest);
     told
 }
 
 /// Before API 1.45, a container's short ID and hostname were listed among its network aliases.
-fn add_own_names(container: &mut Container) {
+fn add_legacy_aliases(container: &mut Container) {
     let own = [short_id(&container.id), &container.config.hostname];
     for (name, network) in &mut container.network_settings.networks {
         if matches!(name.as_str(), "bridge" | "host" | "none") {
@@ -161,7 +165,7 @@ fn add_own_names(container: &mut Container) {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Columns {
+pub(super) struct TopParams {
     ps_args: String,
 }
 
@@ -169,10 +173,10 @@ pub(super) struct Columns {
 pub(super) async fn top(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<Columns>,
+    Query(asked): Query<TopParams>,
 ) -> Result<Json<Top>> {
     let options: Vec<String> = asked.ps_args.split_whitespace().map(str::to_owned).collect();
-    aside(move || node.engine.top_container(&id, &options)).await.map(Json)
+    run_blocking(move || node.engine.top_container(&id, &options)).await.map(Json)
 }
 
 #[cfg(test)]
@@ -186,7 +190,7 @@ mod tests {
     fn a_list_tells_of_health_since_version_1_52() {
         let health = |version, status: Option<&str>| {
             let found = status.map(|status| SummaryHealth { status: status.to_owned(), failing_streak: 0 });
-            health(found, Version(version)).map(|health| health.status)
+            health_for_version(found, Version(version)).map(|health| health.status)
         };
         assert_eq!(health(51, Some("healthy")), None);
         assert_eq!(health(52, Some("healthy")).as_deref(), Some("healthy"));
@@ -196,7 +200,7 @@ mod tests {
     #[test]
     fn a_container_is_as_its_version_has_it() {
         let manifest = Descriptor { digest: Some("sha256:0".to_owned()), ..Descriptor::default() };
-        let shaped = |version| inspected_as(Container::default(), Some(&manifest), Version(version));
+        let shaped = |version| inspect_for_version(Container::default(), Some(&manifest), Version(version));
         let (old, new) = (shaped(51), shaped(52));
         assert_eq!(old["ImageManifestDescriptor"]["digest"], "sha256:0");
         assert_eq!((&old["NetworkSettings"]["IPAddress"], &old["Config"]["OnBuild"]), (&json!(""), &Value::Null));
@@ -212,7 +216,8 @@ mod tests {
             container.config.hostname = "0123456789ab".to_owned();
             let settings = EndpointSettings { aliases: Some(vec!["db".to_owned()]), ..EndpointSettings::default() };
             container.network_settings.networks.insert(network.to_owned(), settings);
-            inspected_as(container, None, Version(version))["NetworkSettings"]["Networks"][network]["Aliases"].take()
+            inspect_for_version(container, None, Version(version))["NetworkSettings"]["Networks"][network]["Aliases"]
+                .take()
         };
         assert_eq!(aliases(44, "app"), json!(["db", "0123456789ab"]));
         assert_eq!([aliases(45, "app"), aliases(44, "bridge")], [json!(["db"]), json!(["db"])]);

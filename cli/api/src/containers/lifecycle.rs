@@ -16,16 +16,16 @@ use skep_engine::{Error, ErrorKind};
 use skep_runtime::StopOptions;
 use skep_runtime::state::Status;
 
-use super::number;
+use super::parse_number_param;
 use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::query::Query;
-use crate::transfer::aside;
+use crate::transfer::run_blocking;
 use crate::version::Version;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Beginning {
+pub(super) struct StartParams {
     checkpoint: String,
 }
 
@@ -33,7 +33,7 @@ pub(super) struct Beginning {
 pub(super) async fn start(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<Beginning>,
+    Query(asked): Query<StartParams>,
 ) -> Result<StatusCode> {
     if !asked.checkpoint.is_empty() {
         return Err(Error::new(
@@ -42,7 +42,7 @@ pub(super) async fn start(
         )
         .into());
     }
-    aside(move || {
+    run_blocking(move || {
         if matches!(node.engine.container_status(&id)?, Status::Running | Status::Restarting) {
             return Ok(StatusCode::NOT_MODIFIED);
         }
@@ -56,15 +56,15 @@ pub(super) async fn start(
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Stopping {
+pub(super) struct StopParams {
     t: String,
     signal: String,
 }
 
-impl Stopping {
+impl StopParams {
     fn options(self) -> Result<StopOptions> {
         let signal = Some(self.signal).filter(|signal| !signal.is_empty());
-        Ok(StopOptions { signal, timeout: number("t", &self.t)? })
+        Ok(StopOptions { signal, timeout: parse_number_param("t", &self.t)? })
     }
 }
 
@@ -72,10 +72,10 @@ impl Stopping {
 pub(super) async fn stop(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<Stopping>,
+    Query(asked): Query<StopParams>,
 ) -> Result<StatusCode> {
     let how = asked.options()?;
-    aside(move || {
+    run_blocking(move || {
         if !node.engine.container_status(&id)?.is_active() {
             return Ok(StatusCode::NOT_MODIFIED);
         }
@@ -89,10 +89,10 @@ pub(super) async fn stop(
 pub(super) async fn restart(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<Stopping>,
+    Query(asked): Query<StopParams>,
 ) -> Result<StatusCode> {
     let how = asked.options()?;
-    aside(move || node.engine.restart_container(&id, &how)).await?;
+    run_blocking(move || node.engine.restart_container(&id, &how)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -100,34 +100,34 @@ pub(super) async fn restart(
 pub(super) async fn kill(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<Stopping>,
+    Query(asked): Query<StopParams>,
 ) -> Result<StatusCode> {
     let signal = if asked.signal.is_empty() { "KILL".to_owned() } else { asked.signal };
-    aside(move || node.engine.kill_container(&id, &signal)).await?;
+    run_blocking(move || node.engine.kill_container(&id, &signal)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `POST /containers/ID/pause`
 pub(super) async fn pause(State(node): State<Node>, Path(id): Path<String>) -> Result<StatusCode> {
-    aside(move || node.engine.pause_container(&id)).await?;
+    run_blocking(move || node.engine.pause_container(&id)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `POST /containers/ID/unpause`
 pub(super) async fn unpause(State(node): State<Node>, Path(id): Path<String>) -> Result<StatusCode> {
-    aside(move || node.engine.unpause_container(&id)).await?;
+    run_blocking(move || node.engine.unpause_container(&id)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// The size of a terminal.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Size {
+pub(super) struct ResizeParams {
     h: String,
     w: String,
 }
 
-impl Size {
+impl ResizeParams {
     /// Rows and columns. Docker accepts 32 bits; a terminal has 16.
     pub(super) fn parse(&self) -> Result<(u16, u16)> {
         let number = |name: &str, text: &str| {
@@ -144,16 +144,16 @@ impl Size {
 pub(super) async fn resize(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(size): Query<Size>,
+    Query(size): Query<ResizeParams>,
 ) -> Result<StatusCode> {
     let (rows, columns) = size.parse()?;
-    aside(move || node.engine.resize_container(&id, rows, columns)).await?;
+    run_blocking(move || node.engine.resize_container(&id, rows, columns)).await?;
     Ok(StatusCode::OK)
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Waiting {
+pub(super) struct WaitParams {
     condition: String,
 }
 
@@ -163,7 +163,7 @@ pub(super) async fn wait(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
-    Query(asked): Query<Waiting>,
+    Query(asked): Query<WaitParams>,
 ) -> Result<Response> {
     let until = match asked.condition.as_str() {
         _ if version < Version(30) => WaitCondition::NotRunning,

@@ -14,13 +14,13 @@ use serde_json::{Value, json};
 use skep_engine::Error;
 use skep_engine::error::chain_of;
 use skep_engine::log_details::{escaped, prefix};
-use skep_engine::time::{moment, rfc3339};
+use skep_engine::time::{parse_time_arg, rfc3339};
 use skep_runtime::{LogEntry, LogOptions, LogStream};
 
 use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::frames::{Channel, Framing};
-use crate::json_stream::Records;
+use crate::json_stream::JsonStreamFormat;
 use crate::query::{Flag, Query};
 use crate::version::Version;
 
@@ -29,7 +29,7 @@ pub(super) type Entries = BoxStream<'static, Result<LogEntry, Error>>;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Asked {
+pub(super) struct LogsParams {
     follow: Flag,
     stdout: Flag,
     stderr: Flag,
@@ -41,13 +41,13 @@ pub(super) struct Asked {
     format: String,
 }
 
-impl Asked {
-    fn read(&self, now: Timestamp) -> Result<LogOptions> {
+impl LogsParams {
+    fn to_log_options(&self, now: Timestamp) -> Result<LogOptions> {
         if !self.stdout.0 && !self.stderr.0 {
             return Err(Failure::bad_request("Bad parameters: you must choose at least one stream"));
         }
         // Some clients say 0 where they mean no limit.
-        let time = |text: &str| (!matches!(text, "" | "0")).then(|| moment(text, now)).transpose();
+        let time = |text: &str| (!matches!(text, "" | "0")).then(|| parse_time_arg(text, now)).transpose();
         Ok(LogOptions {
             follow: self.follow.0,
             since: time(&self.since)?,
@@ -60,16 +60,16 @@ impl Asked {
     }
 
     /// The JSON stream format, if the client requested one object per line.
-    fn records(&self, headers: &HeaderMap, version: Version) -> Result<Option<Records>> {
+    fn record_format(&self, headers: &HeaderMap, version: Version) -> Result<Option<JsonStreamFormat>> {
         match self.format.as_str() {
             _ if version < Version(54) => Ok(None),
-            "" => Ok(Records::named(headers)),
-            "json" => Ok(Some(Records::named(headers).unwrap_or(Records::DELIMITED))),
+            "" => Ok(JsonStreamFormat::from_accept_header(headers)),
+            "json" => Ok(Some(JsonStreamFormat::from_accept_header(headers).unwrap_or(JsonStreamFormat::DELIMITED))),
             other => Err(Failure::bad_request(format!("unsupported log format {other:?}: only \"json\" is supported"))),
         }
     }
 
-    fn object(&self, entry: &LogEntry) -> Value {
+    fn entry_to_json(&self, entry: &LogEntry) -> Value {
         let mut object = json!({
             "Line": String::from_utf8_lossy(&entry.line),
             "Source": entry.stream.as_str(),
@@ -81,7 +81,7 @@ impl Asked {
         object
     }
 
-    fn written(&self, entry: &LogEntry) -> Vec<u8> {
+    fn format_line(&self, entry: &LogEntry) -> Vec<u8> {
         let time = if self.timestamps.0 { format!("{} ", rfc3339(Some(entry.time))) } else { String::new() };
         let details = if self.details.0 { prefix(&escaped(&entry.details)) } else { String::new() };
         [time.as_bytes(), details.as_bytes(), &entry.line].concat()
@@ -92,18 +92,18 @@ pub(super) async fn logs(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
-    Query(asked): Query<Asked>,
+    Query(asked): Query<LogsParams>,
     headers: HeaderMap,
 ) -> Result<Response> {
-    let options = asked.read(Timestamp::now())?;
-    let records = asked.records(&headers, version)?;
-    let framing = Framing::of_terminal(node.engine.has_terminal(&id).await?);
+    let options = asked.to_log_options(Timestamp::now())?;
+    let records = asked.record_format(&headers, version)?;
+    let framing = Framing::for_terminal(node.engine.has_terminal(&id).await?);
     let entries = node.engine.logs(&id, options).await?;
     let pieces = entries.map(move |entry| {
         Ok::<_, Infallible>(match (entry, records) {
-            (Ok(entry), Some(records)) => records.record(&asked.object(&entry)),
-            (Err(error), Some(records)) => records.record(&json!({ "Error": chain_of(&error) })),
-            (Ok(entry), None) => framing.frame(channel(entry.stream), &asked.written(&entry)),
+            (Ok(entry), Some(records)) => records.encode_record(&asked.entry_to_json(&entry)),
+            (Err(error), Some(records)) => records.encode_record(&json!({ "Error": chain_of(&error) })),
+            (Ok(entry), None) => framing.frame(to_channel(entry.stream), &asked.format_line(&entry)),
             (Err(error), None) => {
                 let words = format!("Error grabbing logs: {}\n", chain_of(&error));
                 framing.frame(Channel::Failure, words.as_bytes())
@@ -111,11 +111,11 @@ pub(super) async fn logs(
         })
     });
     let framed = HeaderValue::from_static(framing.content_type(version));
-    let content_type = [(header::CONTENT_TYPE, records.map_or(framed, Records::content_type))];
+    let content_type = [(header::CONTENT_TYPE, records.map_or(framed, JsonStreamFormat::content_type))];
     Ok((content_type, Body::from_stream(pieces)).into_response())
 }
 
-pub(super) fn channel(stream: LogStream) -> Channel {
+pub(super) fn to_channel(stream: LogStream) -> Channel {
     match stream {
         LogStream::Stdout => Channel::Stdout,
         LogStream::Stderr => Channel::Stderr,
@@ -127,7 +127,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn asked(address: &str) -> Asked {
+    fn asked(address: &str) -> LogsParams {
         let uri = format!("/?{address}").parse().unwrap();
         axum::extract::Query::try_from_uri(&uri).map(|axum::extract::Query(asked)| asked).unwrap()
     }
@@ -136,12 +136,12 @@ mod tests {
     fn what_is_asked_for_is_read_as_docker_reads_it() {
         let now = Timestamp::from_second(1_000_000).unwrap();
         let all = LogOptions::default();
-        assert_eq!(asked("stdout=1&stderr=true&tail=all&since=0&until=").read(now).unwrap(), all);
-        let some = asked("stderr=1&follow=1&tail=5&since=7.000000001").read(now).unwrap();
+        assert_eq!(asked("stdout=1&stderr=true&tail=all&since=0&until=").to_log_options(now).unwrap(), all);
+        let some = asked("stderr=1&follow=1&tail=5&since=7.000000001").to_log_options(now).unwrap();
         assert_eq!((some.follow, some.stdout, some.tail), (true, false, Some(5)));
         assert_eq!(some.since.unwrap().as_nanosecond(), 7_000_000_001);
-        asked("follow=1").read(now).unwrap_err();
-        let until = |text: &str| asked(&format!("stdout=1&until={text}")).read(now).unwrap().until;
+        asked("follow=1").to_log_options(now).unwrap_err();
+        let until = |text: &str| asked(&format!("stdout=1&until={text}")).to_log_options(now).unwrap().until;
         assert_eq!(until("-62135596800.000000000"), None, "Go's zero time");
         assert_eq!(until("7.000000001"), some.since);
     }
@@ -157,20 +157,20 @@ mod tests {
 
     #[test]
     fn a_line_is_an_object_for_who_asks_for_it() {
-        let records = |address: &str, version| asked(address).records(&HeaderMap::new(), Version(version));
+        let records = |address: &str, version| asked(address).record_format(&HeaderMap::new(), Version(version));
         assert_eq!((records("", 54).unwrap(), records("format=json", 53).unwrap()), (None, None));
-        assert_eq!(records("format=json", 54).unwrap(), Some(Records::DELIMITED));
+        assert_eq!(records("format=json", 54).unwrap(), Some(JsonStreamFormat::DELIMITED));
         records("format=xml", 54).unwrap_err();
         let time = "1970-01-01T00:00:00.000000000Z";
-        assert_eq!(asked("").object(&entry()), json!({"Line": "a b\n", "Source": "stdout", "Timestamp": time}));
-        assert_eq!(asked("details=1").object(&entry())["Attrs"], json!([{"Key": "x", "Value": "1 2"}]));
+        assert_eq!(asked("").entry_to_json(&entry()), json!({"Line": "a b\n", "Source": "stdout", "Timestamp": time}));
+        assert_eq!(asked("details=1").entry_to_json(&entry())["Attrs"], json!([{"Key": "x", "Value": "1 2"}]));
     }
 
     #[test]
     fn the_time_is_first_and_the_line_last() {
         let entry = entry();
-        assert_eq!(asked("").written(&entry), b"a b\n");
-        let told = asked("timestamps=1&details=1").written(&entry);
+        assert_eq!(asked("").format_line(&entry), b"a b\n");
+        let told = asked("timestamps=1&details=1").format_line(&entry);
         assert_eq!(told, b"1970-01-01T00:00:00.000000000Z x=1+2 a b\n");
     }
 }

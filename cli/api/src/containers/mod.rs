@@ -40,7 +40,7 @@ pub(crate) fn routes() -> Router<Node> {
         .route("/containers/{id}/stats", get(stats::stats))
         .route("/containers/{id}/changes", get(files::changes))
         .route("/containers/{id}/export", get(files::export))
-        .route("/containers/{id}/archive", get(files::pack).head(files::stat).put(files::unpack))
+        .route("/containers/{id}/archive", get(files::get_archive).head(files::stat).put(files::put_archive))
         .route("/containers/{id}/start", post(lifecycle::start))
         .route("/containers/{id}/stop", post(lifecycle::stop))
         .route("/containers/{id}/restart", post(lifecycle::restart))
@@ -59,7 +59,7 @@ pub(crate) fn routes() -> Router<Node> {
 }
 
 /// Parses a numeric query parameter. An empty string is `None`.
-fn number<T: FromStr>(name: &str, text: &str) -> Result<Option<T>> {
+fn parse_number_param<T: FromStr>(name: &str, text: &str) -> Result<Option<T>> {
     match text {
         "" => Ok(None),
         text => text.parse().map(Some).map_err(|_| Failure::bad_request(format!("invalid {name}: {text:?}"))),

@@ -12,23 +12,23 @@ use tokio::io::AsyncReadExt;
 
 use crate::failure::{Failure, Result};
 use crate::frames::{Channel, Framing};
-use crate::hijack::Typed;
+use crate::hijack::ClientReader;
 
 /// Bytes of what a client types that are passed on at once.
-const PIECE: usize = 8 << 10;
+const STDIN_BUFFER_SIZE: usize = 8 << 10;
 
 /// Parses a client's detach keys. An empty string selects the default keys.
 ///
 /// # Errors
 /// The key sequence is invalid.
-pub(super) fn keys(names: &str) -> Result<Option<Vec<u8>>> {
+pub(super) fn parse_detach_keys(names: &str) -> Result<Option<Vec<u8>>> {
     let refused = |_| Failure::bad_request(format!("Invalid detach keys ({names}) provided"));
     (!names.is_empty()).then(|| detach_keys(names)).transpose().map_err(refused)
 }
 
 /// What to do when the client's input reaches EOF.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Silence {
+pub(super) enum StdinEofAction {
     /// Nothing: stdin is not attached.
     Nothing,
     /// Close the process's stdin.
@@ -37,8 +37,8 @@ pub(super) enum Silence {
     Leaves,
 }
 
-impl Silence {
-    pub(super) fn of(takes_input: bool, ends_input: bool) -> Self {
+impl StdinEofAction {
+    pub(super) fn from_flags(takes_input: bool, ends_input: bool) -> Self {
         match (takes_input, ends_input) {
             (false, _) => Self::Nothing,
             (true, true) => Self::EndsInput,
@@ -48,22 +48,22 @@ impl Silence {
 }
 
 /// Forwards a client's input to a process.
-pub(super) struct Typist {
-    pub(super) typed: Typed,
+pub(super) struct StdinForwarder {
+    pub(super) typed: ClientReader,
     /// Detach keys apply only with a terminal.
     pub(super) keys: Option<DetachKeys>,
-    pub(super) silence: Silence,
+    pub(super) silence: StdinEofAction,
 }
 
-impl Typist {
+impl StdinForwarder {
     /// Forwards input until the client detaches. Returns whether it used the detach keys.
-    pub(super) async fn type_into(mut self, input: &SessionInput) -> bool {
-        let mut buffer = vec![0; PIECE];
+    pub(super) async fn forward_to(mut self, input: &SessionInput) -> bool {
+        let mut buffer = vec![0; STDIN_BUFFER_SIZE];
         let is_cut_off = loop {
             let count = match self.typed.read(&mut buffer).await {
                 Ok(0) => break false,
                 // Keep reading, only to detect a disconnect.
-                Ok(_) if self.silence == Silence::Nothing => continue,
+                Ok(_) if self.silence == StdinEofAction::Nothing => continue,
                 Ok(count) => count,
                 Err(_) => break true,
             };
@@ -79,10 +79,10 @@ impl Typist {
                 return true;
             }
         };
-        if self.silence == Silence::EndsInput {
+        if self.silence == StdinEofAction::EndsInput {
             input.send(Input::EndOfStdin).await.ok();
         }
-        if is_cut_off || self.silence == Silence::Leaves {
+        if is_cut_off || self.silence == StdinEofAction::Leaves {
             return false;
         }
         pending().await
@@ -90,17 +90,17 @@ impl Typist {
 }
 
 /// Frames process output for the client. The exit event yields nothing; it ends the connection.
-pub(super) fn shown(output: Result<Output, Error>, framing: Framing) -> Option<io::Result<Bytes>> {
+pub(super) fn frame_output(output: Result<Output, Error>, framing: Framing) -> Option<io::Result<Bytes>> {
     match output {
         Ok(Output::Stdout(bytes)) => Some(Ok(framing.frame(Channel::Stdout, &bytes))),
         Ok(Output::Stderr(bytes)) => Some(Ok(framing.frame(Channel::Stderr, &bytes))),
         Ok(Output::Ended(_)) => None,
-        Err(error) => Some(Err(cut_off(&error))),
+        Err(error) => Some(Err(to_io_error(&error))),
     }
 }
 
 /// Converts an error into one that aborts the connection.
-pub(super) fn cut_off(error: &Error) -> io::Error {
+pub(super) fn to_io_error(error: &Error) -> io::Error {
     io::Error::other(chain_of(error))
 }
 
@@ -134,7 +134,7 @@ pub(super) mod tests {
     pub(in crate::containers) fn connected() -> (AsyncSession, tokio::net::UnixStream) {
         let (near, far) = UnixStream::pair().unwrap();
         far.set_nonblocking(true).unwrap();
-        let session = Session::elsewhere(near, Arc::new(Program), true, true).unwrap();
+        let session = Session::remote(near, Arc::new(Program), true, true).unwrap();
         (AsyncSession::new(session).unwrap(), tokio::net::UnixStream::from_std(far).unwrap())
     }
 
@@ -142,16 +142,16 @@ pub(super) mod tests {
     async fn a_client_leaves_by_its_keys_or_in_silence_which_may_be_the_end_of_the_input() {
         let (session, mut far) = connected();
         let input = session.input();
-        let typist = |typed: &'static [u8], keys, silence| Typist { typed: Box::new(typed), keys, silence };
+        let typist = |typed: &'static [u8], keys, silence| StdinForwarder { typed: Box::new(typed), keys, silence };
         let usual = Some(DetachKeys::new(None));
-        assert!(typist(b"ab\x10\x11c", usual, Silence::Leaves).type_into(&input).await);
-        assert!(!typist(b"c", None, Silence::Leaves).type_into(&input).await);
+        assert!(typist(b"ab\x10\x11c", usual, StdinEofAction::Leaves).forward_to(&input).await);
+        assert!(!typist(b"c", None, StdinEofAction::Leaves).forward_to(&input).await);
         let mut said = [0; 13];
         far.read_exact(&mut said).await.unwrap();
         assert_eq!(&said, b"0\0\0\0\x02ab0\0\0\0\x01c");
         let mut end = [0; 5];
         tokio::select! {
-            _ = typist(b"", None, Silence::EndsInput).type_into(&input) => panic!("the program has not ended"),
+            _ = typist(b"", None, StdinEofAction::EndsInput).forward_to(&input) => panic!("the program has not ended"),
             read = far.read_exact(&mut end) => assert_eq!(read.unwrap(), 5),
         }
         assert_eq!(&end, b"0\0\0\0\0");
@@ -161,10 +161,10 @@ pub(super) mod tests {
     async fn who_is_cut_off_has_left_also_where_he_had_nothing_to_say() {
         let (session, _far) = connected();
         let input = session.input();
-        for silence in [Silence::Nothing, Silence::Leaves] {
+        for silence in [StdinEofAction::Nothing, StdinEofAction::Leaves] {
             let cut_off = stream::iter([Err::<Bytes, _>(io::Error::from(io::ErrorKind::UnexpectedEof))]);
-            let typist = Typist { typed: Box::new(StreamReader::new(cut_off)), keys: None, silence };
-            assert_eq!(typist.type_into(&input).now_or_never(), Some(false), "{silence:?}");
+            let typist = StdinForwarder { typed: Box::new(StreamReader::new(cut_off)), keys: None, silence };
+            assert_eq!(typist.forward_to(&input).now_or_never(), Some(false), "{silence:?}");
         }
     }
 }

@@ -10,13 +10,13 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{StreamExt, future};
 use serde::Deserialize;
-use skep_engine::containers::stats::shown;
-use skep_engine::docker::moment;
+use skep_engine::containers::stats::to_docker_stats;
+use skep_engine::docker::parse_json_time;
 use skep_engine::docker::stats::Stats;
 
 use crate::Node;
 use crate::failure::{Failure, Result};
-use crate::json_stream::Records;
+use crate::json_stream::JsonStreamFormat;
 use crate::query::{Flag, Query};
 use crate::version::Version;
 
@@ -25,7 +25,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Asked {
+pub(super) struct StatsParams {
     stream: Option<Flag>,
     #[serde(rename = "one-shot")]
     one_shot: Flag,
@@ -35,7 +35,7 @@ pub(super) async fn stats(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
-    Query(asked): Query<Asked>,
+    Query(asked): Query<StatsParams>,
 ) -> Result<Response> {
     let goes_on = asked.stream.is_none_or(|stream| stream.0);
     if goes_on && asked.one_shot.0 {
@@ -44,7 +44,7 @@ pub(super) async fn stats(
     let samples = node.engine.stats(&id, INTERVAL).await?;
     // It ends with the container.
     let told = samples.scan(None, |before: &mut Option<Stats>, sample| {
-        let stats = sample.ok().map(|sample| shown(sample, before.as_ref()));
+        let stats = sample.ok().map(|sample| to_docker_stats(sample, before.as_ref()));
         before.clone_from(&stats);
         future::ready(stats)
     });
@@ -55,20 +55,20 @@ pub(super) async fn stats(
     };
     let mut told = Box::pin(told.take(count));
     let body = match goes_on {
-        true => Body::from_stream(told.map(move |stats| Ok::<_, Infallible>(line(stats, version)))),
+        true => Body::from_stream(told.map(move |stats| Ok::<_, Infallible>(stats_json_line(stats, version)))),
         false => {
             let mut last = told.next().await.unwrap_or_default();
             // For a container that is not running, a second sample adds nothing.
-            if moment(&last.read).is_some() {
+            if parse_json_time(&last.read).is_some() {
                 last = told.next().await.unwrap_or(last);
             }
-            Body::from(line(last, version))
+            Body::from(stats_json_line(last, version))
         }
     };
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
 }
 
-fn line(stats: Stats, version: Version) -> Bytes {
+fn stats_json_line(stats: Stats, version: Version) -> Bytes {
     let os_type = (version >= Version(52)).then(|| "linux".to_owned());
-    Records::JSON.record(&Stats { os_type, ..stats })
+    JsonStreamFormat::JSON.encode_record(&Stats { os_type, ..stats })
 }

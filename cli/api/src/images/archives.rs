@@ -12,70 +12,70 @@ use skep_engine::images::{ImportImage, LoadImages, PlatformChoice, SaveImages, w
 use skep_engine::streams;
 use skep_image::{NoProgress, Progress, RegistrySettings};
 
-use super::{Creation, Name, name_of, only_platform};
+use super::{CreateParams, ImageName, parse_repo_and_tag, parse_single_platform};
 use crate::Node;
 use crate::failure::{Failure, Result};
-use crate::query::{All, Flag, Query};
+use crate::query::{Flag, Query, QueryPairs};
 use crate::transfer;
 
 /// `GET /images/NAME/get`
-pub(super) async fn save(State(node): State<Node>, Name(name): Name, all: All) -> Result<Response> {
-    written(node, vec![name], &all).await
+pub(super) async fn save(State(node): State<Node>, ImageName(name): ImageName, all: QueryPairs) -> Result<Response> {
+    save_response(node, vec![name], &all).await
 }
 
 /// `GET /images/get`
-pub(super) async fn save_all(State(node): State<Node>, all: All) -> Result<Response> {
-    written(node, all.of("names"), &all).await
+pub(super) async fn save_all(State(node): State<Node>, all: QueryPairs) -> Result<Response> {
+    save_response(node, all.of("names"), &all).await
 }
 
-async fn written(node: Node, names: Vec<String>, asked: &All) -> Result<Response> {
-    let request = SaveImages { names, platform: only_platform(&asked.of("platform"))? };
-    transfer::written("application/x-tar", move |archive| node.engine.save_images(&request, archive)).await
+async fn save_response(node: Node, names: Vec<String>, asked: &QueryPairs) -> Result<Response> {
+    let request = SaveImages { names, platform: parse_single_platform(&asked.of("platform"))? };
+    transfer::stream_response("application/x-tar", move |archive| node.engine.save_images(&request, archive)).await
 }
 
 #[derive(Deserialize)]
-pub(super) struct Loading {
+pub(super) struct LoadParams {
     quiet: Option<Flag>,
 }
 
 /// `POST /images/load`: as in Docker, errors are reported at the end of the stream.
 pub(super) async fn load(
     State(node): State<Node>,
-    Query(asked): Query<Loading>,
-    all: All,
+    Query(asked): Query<LoadParams>,
+    all: QueryPairs,
     body: Body,
 ) -> Result<Response> {
-    let request = LoadImages { platform: only_platform(&all.of("platform"))?, names: None };
+    let request = LoadImages { platform: parse_single_platform(&all.of("platform"))?, names: None };
     let is_quiet = asked.quiet.is_none_or(|quiet| quiet.0);
     let lines = streams::progress(move |teller| async move {
         let listener = Arc::clone(&teller);
-        let loading = transfer::read(body, move |archive| {
+        let loading = transfer::read_body_blocking(body, move |archive| {
             let progress: &dyn Progress = if is_quiet { &NoProgress } else { &*listener };
             node.engine.load_images(&request, archive, progress)
         });
         for text in loading.await?.iter().flat_map(words::loaded) {
-            teller.tell(Line::stream(format!("{text}\n")));
+            teller.report(Line::stream(format!("{text}\n")));
         }
         Ok::<(), Failure>(())
     });
     // Without progress, Docker sends the status only when the images are there. Clients rely on that.
     match is_quiet {
-        true => Ok(transfer::told(stream::iter(lines.collect::<Vec<_>>().await))),
-        false => Ok(transfer::told(lines)),
+        true => Ok(transfer::progress_response(stream::iter(lines.collect::<Vec<_>>().await))),
+        false => Ok(transfer::progress_response(lines)),
     }
 }
 
 /// `POST /images/create?fromSrc=…`: imports from the request body or a URL.
-pub(super) async fn import(node: Node, asked: &Creation, changes: Vec<String>, body: Body) -> Result<Response> {
+pub(super) async fn import(node: Node, asked: &CreateParams, changes: Vec<String>, body: Body) -> Result<Response> {
     let request = ImportImage {
-        reference: name_of(&asked.repo, &asked.tag)?,
+        reference: parse_repo_and_tag(&asked.repo, &asked.tag)?,
         message: asked.message.clone(),
         changes,
         platform: PlatformChoice::read(asked.platform.as_deref())?,
     };
     if asked.from_src == "-" {
-        let id = transfer::read(body, move |archive| node.engine.import_image(&request, archive)).await?;
-        return Ok(transfer::told(stream::iter([Ok(Line::status(id))])));
+        let id = transfer::read_body_blocking(body, move |archive| node.engine.import_image(&request, archive)).await?;
+        return Ok(transfer::progress_response(stream::iter([Ok(Line::status(id))])));
     }
     let url = match asked.from_src.contains("://") {
         true => asked.from_src.clone(),
@@ -87,8 +87,8 @@ pub(super) async fn import(node: Node, asked: &Creation, changes: Vec<String>, b
     let settings = RegistrySettings::for_environment(&node.environment);
     let lines = streams::progress(move |teller| async move {
         let id = node.engine.import_image_from(&url, &request, &settings, teller.clone()).await?;
-        teller.tell(Line::status(id));
+        teller.report(Line::status(id));
         Ok::<(), Failure>(())
     });
-    Ok(transfer::told(transfer::begun(lines).await?))
+    Ok(transfer::progress_response(transfer::check_first_item(lines).await?))
 }

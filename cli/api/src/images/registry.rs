@@ -10,19 +10,19 @@ use skep_engine::docker::image::Distribution;
 use skep_engine::docker::progress::{Detail, Line};
 use skep_engine::images::{PlatformChoice, SearchImages, words};
 use skep_engine::{Error, streams};
-use skep_image::{CredentialFiles, Credentials, Digest, Found, PullOptions, Reference};
+use skep_image::{CredentialFiles, Credentials, Digest, PullOptions, Reference, SearchResult};
 
-use super::{Creation, Name, platform, reference, tagged};
+use super::{CreateParams, ImageName, parse_platform_json, parse_reference, with_tag};
 use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::query::{self, Query};
-use crate::transfer::{self, aside};
+use crate::transfer::{self, run_blocking};
 
 /// Registry options for a request: its own credentials, used only for the registry in the image's name. Credentials
 /// that root has saved on this host are not used for a client.
-pub(crate) async fn options(node: &Node, headers: &HeaderMap) -> Result<PullOptions> {
+pub(crate) async fn registry_options(node: &Node, headers: &HeaderMap) -> Result<PullOptions> {
     let environment = node.environment.clone();
-    let options = aside(move || PullOptions::for_environment(&environment).map_err(Error::from)).await?;
+    let options = run_blocking(move || PullOptions::for_environment(&environment).map_err(Error::from)).await?;
     let header = headers.get("x-registry-auth").and_then(|value| value.to_str().ok()).unwrap_or_default();
     // Some clients send an invalid header; Docker treats that as no credentials.
     let registry_credentials = Credentials::from_registry_auth_header(header).unwrap_or_default();
@@ -30,10 +30,10 @@ pub(crate) async fn options(node: &Node, headers: &HeaderMap) -> Result<PullOpti
 }
 
 /// `POST /images/create?fromImage=…`
-pub(super) async fn pull(node: Node, asked: &Creation, headers: &HeaderMap) -> Result<Response> {
-    let (reference, has_all) = wanted(&asked.from_image, &asked.tag)?;
+pub(super) async fn pull(node: Node, asked: &CreateParams, headers: &HeaderMap) -> Result<Response> {
+    let (reference, has_all) = parse_image_and_tag(&asked.from_image, &asked.tag)?;
     let platform = PlatformChoice::read(asked.platform.as_deref())?;
-    let mut options = options(&node, headers).await?;
+    let mut options = registry_options(&node, headers).await?;
     platform.apply(&mut options);
     let lines = streams::progress(move |teller| async move {
         let references = match has_all {
@@ -46,35 +46,35 @@ pub(super) async fn pull(node: Node, asked: &Creation, headers: &HeaderMap) -> R
             teller.announce(Line { id: Some(version), ..Line::status(text) });
             let pulled = match node.engine.pull_image(reference, &options, &*teller).await {
                 Err(error) if has_all && error.is_no_image() => {
-                    teller.tell(Line::status(words::SKIPPED));
+                    teller.report(Line::status(words::SKIPPED));
                     continue;
                 }
                 pulled => pulled?,
             };
-            teller.tell(Line::status(format!("Digest: {}", pulled.digest)));
+            teller.report(Line::status(format!("Digest: {}", pulled.digest)));
             up_to_date &= pulled.up_to_date;
         }
         let name = if has_all { reference.familiar_name() } else { reference.familiar() };
-        teller.tell(Line::status(words::pulled(&name, up_to_date)));
+        teller.report(Line::status(words::pulled(&name, up_to_date)));
         Ok::<(), Failure>(())
     });
     // An error before the pull starts is returned as an HTTP status.
-    Ok(transfer::told(transfer::begun(lines).await?))
+    Ok(transfer::progress_response(transfer::check_first_item(lines).await?))
 }
 
 /// What is to be pulled, and whether that is all of a repository. The tag may be a digest.
-fn wanted(image: &str, tag: &str) -> Result<(Reference, bool)> {
+fn parse_image_and_tag(image: &str, tag: &str) -> Result<(Reference, bool)> {
     let image = image.strip_suffix(':').unwrap_or(image);
-    let reference = reference(image)?;
+    let reference = parse_reference(image)?;
     match (tag, tag.parse::<Digest>()) {
         ("", _) => Ok((reference, Reference::repository(image).is_some())),
         (_, Ok(digest)) => Ok((reference.only_digest(digest), false)),
-        (tag, Err(_)) => Ok((tagged(&reference, tag)?, false)),
+        (tag, Err(_)) => Ok((with_tag(&reference, tag)?, false)),
     }
 }
 
 #[derive(Deserialize)]
-pub(super) struct Pushing {
+pub(super) struct PushParams {
     #[serde(default)]
     tag: String,
     platform: Option<String>,
@@ -84,40 +84,40 @@ pub(super) struct Pushing {
 /// end of the stream.
 pub(super) async fn push(
     State(node): State<Node>,
-    Name(name): Name,
-    Query(asked): Query<Pushing>,
+    ImageName(name): ImageName,
+    Query(asked): Query<PushParams>,
     headers: HeaderMap,
 ) -> Result<Response> {
-    let (reference, has_all) = wanted(&name, &asked.tag)?;
+    let (reference, has_all) = parse_image_and_tag(&name, &asked.tag)?;
     if reference.digest().is_some() {
         return Err(Failure::bad_request("cannot push a digest reference"));
     }
-    let platform = PlatformChoice::read(platform(asked.platform.as_deref())?.as_deref())?;
-    let options = options(&node, &headers).await?;
+    let platform = PlatformChoice::read(parse_platform_json(asked.platform.as_deref())?.as_deref())?;
+    let options = registry_options(&node, &headers).await?;
     let lines = streams::progress(move |teller| async move {
-        teller.tell(Line::status(words::pushing(&reference)));
+        teller.report(Line::status(words::pushing(&reference)));
         let references = match has_all {
             true => {
                 let engine = node.engine.clone();
-                aside(move || engine.local_tags(&reference)).await?
+                run_blocking(move || engine.local_tags(&reference)).await?
             }
             false => vec![reference],
         };
         for reference in &references {
             let pushed = node.engine.push_image(reference, &platform, &options, &*teller).await?;
             let tag = reference.tag().unwrap_or_default();
-            teller.tell(Line::status(words::pushed(tag, &pushed)));
+            teller.report(Line::status(words::pushed(tag, &pushed)));
             let aux = json!({ "Tag": tag, "Digest": pushed.digest, "Size": pushed.size });
-            teller.tell(Line { progress_detail: Some(Detail::default()), aux: Some(aux), ..Line::default() });
+            teller.report(Line { progress_detail: Some(Detail::default()), aux: Some(aux), ..Line::default() });
         }
         Ok::<(), Failure>(())
     });
-    Ok(transfer::told(lines))
+    Ok(transfer::progress_response(lines))
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Search {
+pub(super) struct SearchParams {
     term: String,
     limit: String,
     filters: Option<String>,
@@ -126,18 +126,18 @@ pub(super) struct Search {
 /// `GET /images/search`
 pub(super) async fn search(
     State(node): State<Node>,
-    Query(asked): Query<Search>,
+    Query(asked): Query<SearchParams>,
     headers: HeaderMap,
 ) -> Result<Json<Vec<Value>>> {
     let invalid = |_| Failure::bad_request(format!("invalid limit specified: {:?}", asked.limit));
     let limit = if asked.limit.is_empty() { 0 } else { asked.limit.parse::<i64>().map_err(invalid)? };
-    let filters = query::filters(asked.filters.as_deref())?;
+    let filters = query::parse_filters(asked.filters.as_deref())?;
     let request = SearchImages { term: asked.term, limit, filters };
-    let found = node.engine.search_images(&request, &options(&node, &headers).await?).await?;
-    Ok(Json(found.into_iter().map(shape).collect()))
+    let found = node.engine.search_images(&request, &registry_options(&node, &headers).await?).await?;
+    Ok(Json(found.into_iter().map(search_result_to_json).collect()))
 }
 
-fn shape(found: Found) -> Value {
+fn search_result_to_json(found: SearchResult) -> Value {
     json!({
         "star_count": found.star_count,
         "is_official": found.is_official,
@@ -150,11 +150,11 @@ fn shape(found: Found) -> Value {
 /// `GET /distribution/NAME/json`
 pub(super) async fn inspect(
     State(node): State<Node>,
-    Name(name): Name,
+    ImageName(name): ImageName,
     headers: HeaderMap,
 ) -> Result<Json<Distribution>> {
-    let reference = reference(&name)?;
-    let options = options(&node, &headers).await?;
+    let reference = parse_reference(&name)?;
+    let options = registry_options(&node, &headers).await?;
     Ok(Json(node.engine.image_distribution(&reference, &options).await?))
 }
 
@@ -175,9 +175,9 @@ mod tests {
             ("app", digest.as_str(), (pinned.as_str(), false)),
             (pinned.as_str(), "", (pinned.as_str(), false)),
         ] {
-            let (reference, has_all) = wanted(image, tag).unwrap();
+            let (reference, has_all) = parse_image_and_tag(image, tag).unwrap();
             assert_eq!((reference.familiar().as_str(), has_all), expected, "{image} {tag}");
         }
-        wanted("app", "a b").unwrap_err();
+        parse_image_and_tag("app", "a b").unwrap_err();
     }
 }

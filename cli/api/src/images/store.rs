@@ -13,12 +13,12 @@ use skep_engine::images::{CommitContainer, ListImages, PlatformChoice, PruneImag
 use skep_engine::{Engine, Error, ErrorKind};
 use skep_image::Reference;
 
-use super::{Name, OfPlatform, name_of, only_platform, platform};
+use super::{ImageName, PlatformParams, parse_platform_json, parse_repo_and_tag, parse_single_platform};
 use crate::Node;
-use crate::failure::{Failure, Result, no_such_page};
-use crate::query::{self, All, Filtered, Flag, Optional, Query};
-use crate::response::{forget_empty, value};
-use crate::transfer::aside;
+use crate::failure::{Failure, Result, page_not_found};
+use crate::query::{self, FiltersParam, Flag, OptionalBody, Query, QueryPairs};
+use crate::response::{remove_empty_fields, to_json_value};
+use crate::transfer::run_blocking;
 use crate::version::Version;
 
 /// Query parameters that limit how much build cache is kept.
@@ -26,7 +26,7 @@ const BUILD_LIMITS: [&str; 4] = ["keep-storage", "reserved-space", "max-used-spa
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
-pub(super) struct Listing {
+pub(super) struct ListParams {
     filters: Option<String>,
     /// An image name, sent by clients before API 1.41.
     filter: String,
@@ -39,9 +39,9 @@ pub(super) struct Listing {
 pub(super) async fn list(
     State(node): State<Node>,
     version: Version,
-    Query(asked): Query<Listing>,
+    Query(asked): Query<ListParams>,
 ) -> Result<Json<Vec<Value>>> {
-    let mut filters = query::filters(asked.filters.as_deref())?;
+    let mut filters = query::parse_filters(asked.filters.as_deref())?;
     if version < Version(41) && !asked.filter.is_empty() {
         filters.add("reference", asked.filter);
     }
@@ -51,22 +51,22 @@ pub(super) async fn list(
     }
     let (shared_size, manifests, containers) = (asked.shared_size.0, asked.manifests.0, version >= Version(51));
     let request = ListImages { name: None, filters, shared_size, manifests, containers };
-    let told = aside(move || {
+    let told = run_blocking(move || {
         let mut images = node.engine.list_images(&request)?;
-        images.iter_mut().for_each(|image| shape_summary(image, version));
-        let manifests = descriptors(&node.engine, images.iter().map(|image| image.id.as_str()), version)?;
-        let shaped = |image: &Summary| listed(image, manifests.get(image.id.as_str()), with_identity);
+        images.iter_mut().for_each(|image| adapt_summary_to_version(image, version));
+        let manifests = manifest_descriptors(&node.engine, images.iter().map(|image| image.id.as_str()), version)?;
+        let shaped = |image: &Summary| summary_to_json(image, manifests.get(image.id.as_str()), with_identity);
         Ok::<_, Error>(images.iter().map(shaped).collect())
     });
     told.await.map(Json)
 }
 
-fn listed(image: &Summary, manifest: Option<&Descriptor>, with_identity: bool) -> Value {
-    let mut told = value(image);
+fn summary_to_json(image: &Summary, manifest: Option<&Descriptor>, with_identity: bool) -> Value {
+    let mut told = to_json_value(image);
     if let Some(manifest) = manifest {
-        told["Descriptor"] = value(manifest);
+        told["Descriptor"] = to_json_value(manifest);
     }
-    if let Some(identity) = identity(image.repo_digests.iter().flatten()).filter(|_| with_identity) {
+    if let Some(identity) = image_identity(image.repo_digests.iter().flatten()).filter(|_| with_identity) {
         for manifest in told["Manifests"].as_array_mut().into_iter().flatten() {
             manifest["ImageData"]["Identity"] = identity.clone();
         }
@@ -75,7 +75,7 @@ fn listed(image: &Summary, manifest: Option<&Descriptor>, with_identity: bool) -
 }
 
 /// The manifests of images, by the images' ids, for clients that know of them.
-pub(crate) fn descriptors<'a>(
+pub(crate) fn manifest_descriptors<'a>(
     engine: &Engine,
     ids: impl IntoIterator<Item = &'a str>,
     version: Version,
@@ -87,7 +87,7 @@ pub(crate) fn descriptors<'a>(
 }
 
 /// Where an image comes from: the repositories of registries that are known to have it.
-fn identity<'a>(digests: impl Iterator<Item = &'a String>) -> Option<Value> {
+fn image_identity<'a>(digests: impl Iterator<Item = &'a String>) -> Option<Value> {
     let names = digests.filter_map(|digest| digest.parse().ok()).map(|name: Reference| name.name());
     let repositories: BTreeSet<String> = names.collect();
     let pulled: Vec<Value> = repositories.iter().map(|name| json!({ "Repository": name })).collect();
@@ -95,7 +95,7 @@ fn identity<'a>(digests: impl Iterator<Item = &'a String>) -> Option<Value> {
 }
 
 /// The same image for a client of that version.
-pub(crate) fn shape_summary(image: &mut Summary, version: Version) {
+pub(crate) fn adapt_summary_to_version(image: &mut Summary, version: Version) {
     let is_nameless = |names: &Option<Vec<String>>| names.iter().flatten().next().is_none();
     if version < Version(43) && is_nameless(&image.repo_tags) && is_nameless(&image.repo_digests) {
         image.repo_tags = Some(vec!["<none>:<none>".to_owned()]);
@@ -107,7 +107,7 @@ pub(crate) fn shape_summary(image: &mut Summary, version: Version) {
 }
 
 #[derive(Deserialize)]
-pub(super) struct Inspection {
+pub(super) struct InspectParams {
     platform: Option<String>,
     #[serde(default)]
     manifests: Flag,
@@ -116,28 +116,28 @@ pub(super) struct Inspection {
 /// `GET /images/NAME/json`
 pub(super) async fn inspect(
     State(node): State<Node>,
-    Name(name): Name,
+    ImageName(name): ImageName,
     version: Version,
-    Query(asked): Query<Inspection>,
+    Query(asked): Query<InspectParams>,
 ) -> Result<Json<Value>> {
-    let platform = platform(asked.platform.as_deref())?;
+    let platform = parse_platform_json(asked.platform.as_deref())?;
     if asked.manifests.0 && platform.is_some() {
         let words = "conflicting options: manifests and platform options cannot both be set";
         return Err(Failure::bad_request(words));
     }
     let platform = PlatformChoice::read(platform.as_deref())?;
-    let inspected = aside(move || {
+    let inspected = run_blocking(move || {
         let mut image = node.engine.inspect_image(&name, &platform)?;
         if asked.manifests.0 {
             image.manifests = Some(node.engine.image_manifests(&name)?);
         }
-        image.descriptor = descriptors(&node.engine, [image.id.as_str()], version)?.into_values().next();
+        image.descriptor = manifest_descriptors(&node.engine, [image.id.as_str()], version)?.into_values().next();
         Ok::<_, Error>(image)
     });
-    Ok(Json(shape(inspected.await?, version)))
+    Ok(Json(inspect_for_version(inspected.await?, version)))
 }
 
-fn shape(mut image: Image, version: Version) -> Value {
+fn inspect_for_version(mut image: Image, version: Version) -> Value {
     let config = &mut image.config;
     config.on_build.get_or_insert_default();
     if version < Version(50) {
@@ -159,13 +159,13 @@ fn shape(mut image: Image, version: Version) -> Value {
     if version < Version(44) {
         image.virtual_size = Some(image.size);
     }
-    let mut told = value(&image);
+    let mut told = to_json_value(&image);
     if version >= Version(52) {
-        forget_empty(&mut told, &["Parent", "Comment", "DockerVersion", "Author"]);
+        remove_empty_fields(&mut told, &["Parent", "Comment", "DockerVersion", "Author"]);
         let unset = ["Cmd", "Entrypoint", "Env", "Labels", "OnBuild", "User", "Volumes", "WorkingDir"];
-        forget_empty(&mut told["Config"], &unset);
+        remove_empty_fields(&mut told["Config"], &unset);
     }
-    if let Some(identity) = identity(image.repo_digests.iter()).filter(|_| version >= Version(53)) {
+    if let Some(identity) = image_identity(image.repo_digests.iter()).filter(|_| version >= Version(53)) {
         told["Identity"] = identity;
     }
     told
@@ -174,7 +174,7 @@ fn shape(mut image: Image, version: Version) -> Value {
 /// `GET /images/NAME/attestations`
 pub(super) async fn attestations(version: Version) -> Failure {
     if version < Version(55) {
-        return no_such_page().await;
+        return page_not_found().await;
     }
     let words = "attestations are not supported: skep stores only the runnable image, not its attestations";
     Error::new(ErrorKind::NotSupported, words).into()
@@ -183,16 +183,16 @@ pub(super) async fn attestations(version: Version) -> Failure {
 /// `GET /images/NAME/history`
 pub(super) async fn history(
     State(node): State<Node>,
-    Name(name): Name,
-    Query(asked): Query<OfPlatform>,
+    ImageName(name): ImageName,
+    Query(asked): Query<PlatformParams>,
 ) -> Result<Json<Vec<HistoryItem>>> {
-    let platform = PlatformChoice::read(platform(asked.platform.as_deref())?.as_deref())?;
-    aside(move || node.engine.image_history(&name, &platform)).await.map(Json)
+    let platform = PlatformChoice::read(parse_platform_json(asked.platform.as_deref())?.as_deref())?;
+    run_blocking(move || node.engine.image_history(&name, &platform)).await.map(Json)
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Tagging {
+pub(super) struct TagParams {
     repo: String,
     tag: String,
 }
@@ -200,21 +200,21 @@ pub(super) struct Tagging {
 /// `POST /images/NAME/tag`
 pub(super) async fn tag(
     State(node): State<Node>,
-    Name(name): Name,
-    Query(asked): Query<Tagging>,
+    ImageName(name): ImageName,
+    Query(asked): Query<TagParams>,
 ) -> Result<StatusCode> {
-    let target = name_of(&asked.repo, &asked.tag)?;
+    let target = parse_repo_and_tag(&asked.repo, &asked.tag)?;
     let target = target.ok_or_else(|| Failure::bad_request("repo is required: it is the new name of the image"))?;
     if target.familiar_name() == "sha256" {
         let words = "refusing to create an ambiguous tag using digest algorithm as name";
         return Err(Failure::bad_request(words));
     }
-    aside(move || node.engine.tag_image(&name, &target)).await?;
+    run_blocking(move || node.engine.tag_image(&name, &target)).await?;
     Ok(StatusCode::CREATED)
 }
 
 #[derive(Deserialize)]
-pub(super) struct Removal {
+pub(super) struct RemoveParams {
     #[serde(default)]
     force: Flag,
 }
@@ -222,17 +222,17 @@ pub(super) struct Removal {
 /// `DELETE /images/NAME`. There are no intermediate images, so `noprune` has no effect.
 pub(super) async fn remove(
     State(node): State<Node>,
-    Name(name): Name,
-    Query(asked): Query<Removal>,
-    all: All,
+    ImageName(name): ImageName,
+    Query(asked): Query<RemoveParams>,
+    all: QueryPairs,
 ) -> Result<Json<Vec<Deleted>>> {
-    let platform = PlatformChoice::read(only_platform(&all.of("platforms"))?.as_deref())?;
-    aside(move || node.engine.remove_image(&name, asked.force.0, &platform)).await.map(Json)
+    let platform = PlatformChoice::read(parse_single_platform(&all.of("platforms"))?.as_deref())?;
+    run_blocking(move || node.engine.remove_image(&name, asked.force.0, &platform)).await.map(Json)
 }
 
 /// `POST /images/prune`
-pub(super) async fn prune(State(node): State<Node>, Filtered(filters): Filtered) -> Result<Json<Value>> {
-    let pruned = aside(move || node.engine.prune_images(&PruneImages { filters })).await?;
+pub(super) async fn prune(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<Value>> {
+    let pruned = run_blocking(move || node.engine.prune_images(&PruneImages { filters })).await?;
     let deleted = Some(pruned.images_deleted).filter(|deleted| !deleted.is_empty());
     Ok(Json(json!({ "ImagesDeleted": deleted, "SpaceReclaimed": pruned.space_reclaimed })))
 }
@@ -240,22 +240,22 @@ pub(super) async fn prune(State(node): State<Node>, Filtered(filters): Filtered)
 /// `POST /build/prune`. Removes the whole build cache, with or without `all`.
 pub(super) async fn prune_builds(
     State(node): State<Node>,
-    Filtered(filters): Filtered,
-    all: All,
+    FiltersParam(filters): FiltersParam,
+    all: QueryPairs,
 ) -> Result<Json<Value>> {
     let is_set = |limit: &str| all.of(limit).iter().any(|bytes| !matches!(bytes.as_str(), "" | "0"));
     if let Some(limit) = BUILD_LIMITS.into_iter().find(|limit| is_set(limit)) {
         let words = format!("{limit} is not supported: the build cache can only be pruned as a whole");
         return Err(Error::new(ErrorKind::NotSupported, words).into());
     }
-    let reclaimed = aside(move || node.engine.prune_builds(&filters)).await?;
+    let reclaimed = run_blocking(move || node.engine.prune_builds(&filters)).await?;
     let deleted = (reclaimed > 0).then_some(["buildah"]);
     Ok(Json(json!({ "CachesDeleted": deleted, "SpaceReclaimed": reclaimed })))
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Committing {
+pub(super) struct CommitParams {
     container: String,
     repo: String,
     tag: String,
@@ -267,12 +267,12 @@ pub(super) struct Committing {
 /// `POST /commit`
 pub(super) async fn commit(
     State(node): State<Node>,
-    Query(asked): Query<Committing>,
-    all: All,
-    Optional(config): Optional<Config>,
+    Query(asked): Query<CommitParams>,
+    all: QueryPairs,
+    OptionalBody(config): OptionalBody<Config>,
 ) -> Result<(StatusCode, Json<Value>)> {
     let request = CommitContainer {
-        reference: name_of(&asked.repo, &asked.tag)?,
+        reference: parse_repo_and_tag(&asked.repo, &asked.tag)?,
         container: asked.container,
         author: asked.author,
         comment: asked.comment,
@@ -280,7 +280,7 @@ pub(super) async fn commit(
         changes: all.of("changes"),
         no_pause: asked.pause.is_some_and(|pause| !pause.0),
     };
-    let id = aside(move || node.engine.commit_container(&request)).await?;
+    let id = run_blocking(move || node.engine.commit_container(&request)).await?;
     Ok((StatusCode::CREATED, Json(json!({ "Id": id }))))
 }
 
@@ -294,7 +294,7 @@ mod tests {
     fn a_list_is_as_its_version_has_it() {
         let shaped = |version| {
             let mut image = Summary { repo_tags: Some(Vec::new()), virtual_size: Some(1), ..Summary::default() };
-            shape_summary(&mut image, Version(version));
+            adapt_summary_to_version(&mut image, Version(version));
             (image.repo_tags.unwrap_or_default().join(" "), image.virtual_size)
         };
         assert_eq!(shaped(42), ("<none>:<none>".to_owned(), Some(1)));
@@ -306,7 +306,7 @@ mod tests {
     fn an_image_is_as_its_version_has_it() {
         let shaped = |version| {
             let image = Image { size: 7, author: "a".to_owned(), repo_digests: vec![digest()], ..Image::default() };
-            shape(image, Version(version))
+            inspect_for_version(image, Version(version))
         };
         let old = shaped(43);
         assert_eq!(
@@ -335,11 +335,12 @@ mod tests {
         let manifest = Manifest { image_data: Some(ImageData::default()), ..Manifest::default() };
         let repo_digests = Some(vec![digest()]);
         let image = Summary { manifests: Some(vec![manifest]), repo_digests, ..Summary::default() };
-        let of_manifest = |with_identity| listed(&image, None, with_identity)["Manifests"][0]["ImageData"].clone();
+        let of_manifest =
+            |with_identity| summary_to_json(&image, None, with_identity)["Manifests"][0]["ImageData"].clone();
         assert_eq!(of_manifest(true)["Identity"]["Pull"][0]["Repository"], "docker.io/library/app");
         assert_eq!(of_manifest(false).get("Identity"), None);
         let known = Descriptor { digest: Some("sha256:0".to_owned()), ..Descriptor::default() };
-        assert_eq!(listed(&image, Some(&known), false)["Descriptor"]["digest"], "sha256:0");
-        assert_eq!(listed(&image, None, false).get("Descriptor"), None);
+        assert_eq!(summary_to_json(&image, Some(&known), false)["Descriptor"]["digest"], "sha256:0");
+        assert_eq!(summary_to_json(&image, None, false).get("Descriptor"), None);
     }
 }

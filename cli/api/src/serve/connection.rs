@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::timeout;
 
-use crate::transfer::Present;
+use crate::transfer::ActivityCounts;
 
 /// How long to keep reading after the final response: a client that is cut off mid-request, after a brief stall, would
 /// not see why it was rejected. Shorter than the server's shutdown grace period.
@@ -25,19 +25,19 @@ pub(super) trait Stream: Any + AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: Any + AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// Counts as an open connection until dropped.
-pub(super) struct Guest {
-    present: watch::Sender<Present>,
+pub(super) struct ConnectionPermit {
+    present: watch::Sender<ActivityCounts>,
     _place: OwnedSemaphorePermit,
 }
 
-impl Guest {
-    pub(super) fn new(place: OwnedSemaphorePermit, present: &watch::Sender<Present>) -> Self {
+impl ConnectionPermit {
+    pub(super) fn new(place: OwnedSemaphorePermit, present: &watch::Sender<ActivityCounts>) -> Self {
         present.send_modify(|present| present.guests += 1);
         Self { present: present.clone(), _place: place }
     }
 }
 
-impl Drop for Guest {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.present.send_modify(|present| present.guests -= 1);
     }
@@ -47,11 +47,11 @@ impl Drop for Guest {
 pub(super) struct Connection {
     stream: Box<dyn Stream>,
     /// `None` once it is dropped.
-    guest: Option<Guest>,
+    guest: Option<ConnectionPermit>,
 }
 
 impl Connection {
-    pub(super) fn new(stream: Box<dyn Stream>, guest: Guest) -> Self {
+    pub(super) fn new(stream: Box<dyn Stream>, guest: ConnectionPermit) -> Self {
         Self { stream, guest: Some(guest) }
     }
 
@@ -68,14 +68,14 @@ impl Drop for Connection {
         let (Some(guest), Ok(runtime)) = (self.guest.take(), Handle::try_current()) else { return };
         let stream = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
         runtime.spawn(async move {
-            timeout(LINGER, hear_out(stream)).await.ok();
+            timeout(LINGER, shutdown_and_drain(stream)).await.ok();
             drop(guest);
         });
     }
 }
 
 /// Shuts down the write half and reads until the peer does the same.
-async fn hear_out(mut stream: Box<dyn Stream>) {
+async fn shutdown_and_drain(mut stream: Box<dyn Stream>) {
     // Errors mean that the client has already disconnected.
     stream.shutdown().await.ok();
     tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.ok();
@@ -126,10 +126,10 @@ mod tests {
 
     #[tokio::test]
     async fn who_still_talks_at_the_end_hears_the_last_word() {
-        let present = watch::Sender::new(Present::default());
+        let present = watch::Sender::new(ActivityCounts::default());
         let place = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
         let (near, mut far) = UnixStream::pair().unwrap();
-        let mut connection = Connection::new(Box::new(near), Guest::new(place, &present));
+        let mut connection = Connection::new(Box::new(near), ConnectionPermit::new(place, &present));
         far.write_all(b"typed").await.unwrap();
         connection.write_all(b"answer").await.unwrap();
         drop(connection);
@@ -142,10 +142,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_stands_still_in_the_middle_of_a_request_may_end_it() {
-        let present = watch::Sender::new(Present::default());
+        let present = watch::Sender::new(ActivityCounts::default());
         let place = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
         let (near, mut far) = tokio::io::duplex(8);
-        drop(Connection::new(Box::new(near), Guest::new(place, &present)));
+        drop(Connection::new(Box::new(near), ConnectionPermit::new(place, &present)));
         tokio::time::sleep(Duration::from_secs(3)).await;
         far.write_all(b"more than there is room for").await.unwrap();
     }

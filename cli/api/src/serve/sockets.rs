@@ -15,24 +15,24 @@ use tokio_rustls::TlsAcceptor;
 
 use super::connection::Stream;
 use super::tcp::Tcp;
-use super::{Identity, Listening, ServeError, TcpClients, Terms};
+use super::{Identity, Listening, ServeError, ServeOptions, TcpClients};
 
 /// Connections that wait to be let in.
-const QUEUE: u32 = 1024;
+const LISTEN_BACKLOG: u32 = 1024;
 /// What a client may take for TLS' handshake.
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// TCP keepalive: idle time, probe interval and probe count.
-const SILENCE: Duration = Duration::from_secs(30);
-const QUESTION_INTERVAL: Duration = Duration::from_secs(10);
-const QUESTIONS: u32 = 3;
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const KEEPALIVE_PROBES: u32 = 3;
 /// How long sent data may remain unacknowledged.
-const UNANSWERED: Duration = Duration::from_secs(60);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A socket that listens.
 pub(super) enum Socket {
     /// The socket file is dropped first: its inode number cannot be reused while the socket is open.
     Unix {
-        _name: Option<Name>,
+        _name: Option<SocketFile>,
         listener: UnixListener,
     },
     Tcp {
@@ -42,7 +42,7 @@ pub(super) enum Socket {
 }
 
 /// An accepted connection, before any TLS handshake.
-pub(super) struct Arrival {
+pub(super) struct AcceptedConnection {
     stream: Box<dyn Stream>,
     tls: Option<TlsAcceptor>,
 }
@@ -53,20 +53,20 @@ impl Socket {
     ///
     /// # Errors
     /// The socket cannot be opened, or TCP has no access policy.
-    pub(super) async fn open(listening: Listening, terms: &Terms, run_root: &Path) -> Result<Self, ServeError> {
+    pub(super) async fn open(listening: Listening, terms: &ServeOptions, run_root: &Path) -> Result<Self, ServeError> {
         match listening {
             Listening::Unix(path) => {
                 let made = bind(&path, terms, run_root).await;
-                let (listener, name) = made.map_err(unheard(format!("unix://{}", path.display())))?;
+                let (listener, name) = made.map_err(listen_error(format!("unix://{}", path.display())))?;
                 Ok(Self::Unix { _name: Some(name), listener })
             }
             Listening::Tcp(address) => {
-                let tls = terms.tcp.tls(address)?;
-                let listener = TcpListener::bind(address).await.map_err(unheard(format!("tcp://{address}")))?;
+                let tls = terms.tcp.tls_acceptor(address)?;
+                let listener = TcpListener::bind(address).await.map_err(listen_error(format!("tcp://{address}")))?;
                 Ok(Self::Tcp { listener, tls })
             }
             Listening::Open(socket) => {
-                let unusable = || unheard("an inherited socket".to_owned());
+                let unusable = || listen_error("an inherited socket".to_owned());
                 match sockopt::socket_domain(&socket).map_err(io::Error::from).map_err(unusable())? {
                     AddressFamily::UNIX => {
                         let listener = unix_listener(socket).map_err(unusable())?;
@@ -74,7 +74,7 @@ impl Socket {
                     }
                     _ => {
                         let (listener, address) = tcp_listener(socket).map_err(unusable())?;
-                        Ok(Self::Tcp { listener, tls: terms.tcp.tls(address)? })
+                        Ok(Self::Tcp { listener, tls: terms.tcp.tls_acceptor(address)? })
                     }
                 }
             }
@@ -85,38 +85,38 @@ impl Socket {
     ///
     /// # Errors
     /// The host is out of resources, or the connection is already broken.
-    pub(super) async fn accept(&self) -> io::Result<Arrival> {
+    pub(super) async fn accept(&self) -> io::Result<AcceptedConnection> {
         match self {
             Self::Unix { listener, .. } => {
                 let (stream, _) = listener.accept().await?;
-                Ok(Arrival { stream: Box::new(stream), tls: None })
+                Ok(AcceptedConnection { stream: Box::new(stream), tls: None })
             }
             Self::Tcp { listener, tls } => {
                 let (stream, address) = listener.accept().await?;
-                if let Err(error) = notice_silence(&stream) {
+                if let Err(error) = enable_keepalive(&stream) {
                     tracing::debug!(%address, %error, "cannot enable TCP keepalive; a dead client will be detected late");
                 }
-                Ok(Arrival { stream: Box::new(Tcp(stream)), tls: tls.clone() })
+                Ok(AcceptedConnection { stream: Box::new(Tcp(stream)), tls: tls.clone() })
             }
         }
     }
 }
 
-impl Arrival {
+impl AcceptedConnection {
     /// Performs the TLS handshake, if any, and returns the stream.
     ///
     /// # Errors
     /// The client is not let in, or takes too long.
-    pub(super) async fn enter(self) -> io::Result<Box<dyn Stream>> {
+    pub(super) async fn handshake(self) -> io::Result<Box<dyn Stream>> {
         match self.tls {
             None => Ok(self.stream),
-            Some(tls) => Ok(Box::new(tokio::time::timeout(HANDSHAKE, tls.accept(self.stream)).await??)),
+            Some(tls) => Ok(Box::new(tokio::time::timeout(TLS_HANDSHAKE_TIMEOUT, tls.accept(self.stream)).await??)),
         }
     }
 }
 
 impl TcpClients {
-    fn tls(&self, address: SocketAddr) -> Result<Option<TlsAcceptor>, ServeError> {
+    fn tls_acceptor(&self, address: SocketAddr) -> Result<Option<TlsAcceptor>, ServeError> {
         match self {
             Self::Nobody => Err(ServeError::Unprotected(address)),
             Self::Certified(files) => files.acceptor().map(Some),
@@ -129,7 +129,7 @@ impl TcpClients {
     }
 }
 
-fn unheard(place: String) -> impl FnOnce(io::Error) -> ServeError {
+fn listen_error(place: String) -> impl FnOnce(io::Error) -> ServeError {
     move |source| ServeError::Listen { place, source }
 }
 
@@ -148,32 +148,32 @@ fn tcp_listener(socket: OwnedFd) -> io::Result<(TcpListener, SocketAddr)> {
 
 /// Enables TCP keepalive, so that the kernel closes a connection to a dead peer. Nothing else would detect it: a
 /// process may write no output for days.
-fn notice_silence(stream: &TcpStream) -> io::Result<()> {
+fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, SILENCE)?;
-    sockopt::set_tcp_keepintvl(stream, QUESTION_INTERVAL)?;
-    sockopt::set_tcp_keepcnt(stream, QUESTIONS)?;
-    let milliseconds = u32::try_from(UNANSWERED.as_millis()).unwrap_or(u32::MAX);
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
+    sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES)?;
+    let milliseconds = u32::try_from(TCP_USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
     Ok(sockopt::set_tcp_user_timeout(stream, milliseconds)?)
 }
 
 /// A Unix socket's file, removed on drop unless another socket has replaced it.
 #[derive(Debug)]
-pub(super) struct Name {
+pub(super) struct SocketFile {
     path: PathBuf,
     file: (u64, u64),
 }
 
-impl Name {
-    fn of(path: &Path) -> io::Result<Self> {
-        Ok(Self { path: path.to_owned(), file: file_at(path)? })
+impl SocketFile {
+    fn from_path(path: &Path) -> io::Result<Self> {
+        Ok(Self { path: path.to_owned(), file: device_and_inode(path)? })
     }
 }
 
-impl Drop for Name {
+impl Drop for SocketFile {
     fn drop(&mut self) {
-        if file_at(&self.path).is_ok_and(|file| file == self.file)
+        if device_and_inode(&self.path).is_ok_and(|file| file == self.file)
             && let Err(error) = fs::remove_file(&self.path)
         {
             tracing::warn!(path = %self.path.display(), %error, "cannot remove the socket file; the next server will replace it");
@@ -181,12 +181,12 @@ impl Drop for Name {
     }
 }
 
-fn file_at(path: &Path) -> io::Result<(u64, u64)> {
+fn device_and_inode(path: &Path) -> io::Result<(u64, u64)> {
     fs::symlink_metadata(path).map(|found| (found.dev(), found.ino()))
 }
 
 /// Binds a Unix socket, replacing a stale one.
-async fn bind(path: &Path, terms: &Terms, run_root: &Path) -> io::Result<(UnixListener, Name)> {
+async fn bind(path: &Path, terms: &ServeOptions, run_root: &Path) -> io::Result<(UnixListener, SocketFile)> {
     let path = &std::path::absolute(path)?;
     let directory = path.parent().unwrap_or(path);
     make_directory_for_all(directory).map_err(|error| error.source)?;
@@ -197,17 +197,17 @@ async fn bind(path: &Path, terms: &Terms, run_root: &Path) -> io::Result<(UnixLi
     // Two servers starting at once would each consider the other's socket stale.
     let locked = File::open(directory)?;
     locked.lock()?;
-    make_room(path).await?;
+    remove_stale_socket(path).await?;
     let socket = UnixSocket::new_stream()?;
     socket.bind(path)?;
-    let name = Name::of(path)?;
+    let name = SocketFile::from_path(path)?;
     // No client can connect before `listen`.
     chown(path, None, terms.group)?;
     fs::set_permissions(path, Permissions::from_mode(terms.mode))?;
-    Ok((socket.listen(QUEUE)?, name))
+    Ok((socket.listen(LISTEN_BACKLOG)?, name))
 }
 
-async fn make_room(path: &Path) -> io::Result<()> {
+async fn remove_stale_socket(path: &Path) -> io::Result<()> {
     let refused = |kind, words: &str| Err(io::Error::new(kind, words));
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     async fn open(path: &Path) -> Result<Socket, ServeError> {
-        let terms = Terms { mode: 0o640, ..Terms::default() };
+        let terms = ServeOptions { mode: 0o640, ..ServeOptions::default() };
         Socket::open(Listening::Unix(path.to_owned()), &terms, Path::new("/nowhere")).await
     }
 
@@ -268,7 +268,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("docker.sock");
         let listener = std::os::unix::net::UnixListener::bind(&path).unwrap();
-        let socket = Socket::open(Listening::Open(listener.into()), &Terms::default(), directory.path()).await.unwrap();
+        let socket =
+            Socket::open(Listening::Open(listener.into()), &ServeOptions::default(), directory.path()).await.unwrap();
         let (arrived, connected) = tokio::join!(socket.accept(), UnixStream::connect(&path));
         assert!(arrived.is_ok() && connected.is_ok());
         drop(socket);

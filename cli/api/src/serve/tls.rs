@@ -28,20 +28,20 @@ impl TlsFiles {
     pub(super) fn acceptor(&self) -> Result<TlsAcceptor, ServeError> {
         let provider = Arc::new(ring::default_provider());
         let mut authorities = RootCertStore::empty();
-        for certificate in certificates(&self.authorities)? {
-            authorities.add(certificate).map_err(useless(&self.authorities))?;
+        for certificate in load_certificates(&self.authorities)? {
+            authorities.add(certificate).map_err(certificate_error(&self.authorities))?;
         }
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(authorities), Arc::clone(&provider))
             .build()
-            .map_err(useless(&self.authorities))?;
-        let key = PrivateKeyDer::from_pem_file(&self.key).map_err(useless(&self.key))?;
+            .map_err(certificate_error(&self.authorities))?;
+        let key = PrivateKeyDer::from_pem_file(&self.key).map_err(certificate_error(&self.key))?;
         let server = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .map_err(useless(&self.certificate))?
+            .map_err(certificate_error(&self.certificate))?
             .with_client_cert_verifier(clients)
-            .with_single_cert(certificates(&self.certificate)?, key)
-            .map_err(useless(&self.certificate))?;
-        Ok(of_http(server))
+            .with_single_cert(load_certificates(&self.certificate)?, key)
+            .map_err(certificate_error(&self.certificate))?;
+        Ok(http1_acceptor(server))
     }
 }
 
@@ -65,27 +65,27 @@ impl fmt::Debug for Identity {
 impl Identity {
     pub(super) fn acceptor(&self) -> Result<TlsAcceptor, ServeError> {
         let chain = CertificateDer::pem_slice_iter(&self.certificate).collect::<Result<Vec<_>, _>>();
-        let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(useless(&self.origin))?;
+        let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(certificate_error(&self.origin))?;
         let server = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
-            .map_err(useless(&self.origin))?
+            .map_err(certificate_error(&self.origin))?
             .with_no_client_auth()
-            .with_single_cert(chain.map_err(useless(&self.origin))?, key)
-            .map_err(useless(&self.origin))?;
-        Ok(of_http(server))
+            .with_single_cert(chain.map_err(certificate_error(&self.origin))?, key)
+            .map_err(certificate_error(&self.origin))?;
+        Ok(http1_acceptor(server))
     }
 }
 
-fn of_http(mut server: ServerConfig) -> TlsAcceptor {
+fn http1_acceptor(mut server: ServerConfig) -> TlsAcceptor {
     server.alpn_protocols = vec![b"http/1.1".to_vec()];
     TlsAcceptor::from(Arc::new(server))
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ServeError> {
-    CertificateDer::pem_file_iter(path).and_then(Iterator::collect).map_err(useless(path))
+fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ServeError> {
+    CertificateDer::pem_file_iter(path).and_then(Iterator::collect).map_err(certificate_error(path))
 }
 
-fn useless<E: Display>(path: &Path) -> impl FnOnce(E) -> ServeError + use<E> {
+fn certificate_error<E: Display>(path: &Path) -> impl FnOnce(E) -> ServeError + use<E> {
     let path = path.to_owned();
     move |error| ServeError::Certificate { path, reason: error.to_string() }
 }
@@ -107,10 +107,10 @@ mod tests {
     use tokio_rustls::client::TlsStream;
 
     use super::*;
-    use crate::hijack::show;
+    use crate::hijack::write_output;
     use crate::serve::connection::Stream;
     use crate::serve::sockets::Socket;
-    use crate::serve::{Listening, TcpClients, Terms};
+    use crate::serve::{Listening, ServeOptions, TcpClients};
 
     /// A certificate that vouches for itself, on either side.
     fn files(directory: &Path) -> TlsFiles {
@@ -150,13 +150,13 @@ mod tests {
         let client = skep_image::tls_client(std::slice::from_ref(&own.authorities), identity, true).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let terms = Terms { tcp: TcpClients::Certified(own.clone()), ..Terms::default() };
+        let terms = ServeOptions { tcp: TcpClients::Certified(own.clone()), ..ServeOptions::default() };
         let socket = Socket::open(Listening::Open(listener.into()), &terms, directory.path()).await.unwrap();
         let connecting = async {
             let stream = TcpStream::connect(address).await.unwrap();
             TlsConnector::from(Arc::new(client)).connect(ServerName::try_from("docker").unwrap(), stream).await.unwrap()
         };
-        tokio::join!(async { socket.accept().await.unwrap().enter().await.unwrap() }, connecting)
+        tokio::join!(async { socket.accept().await.unwrap().handshake().await.unwrap() }, connecting)
     }
 
     #[tokio::test]
@@ -174,7 +174,7 @@ mod tests {
         // Closed so, a connection is lost at once.
         set_socket_linger(far.get_ref().0, Some(Duration::ZERO)).unwrap();
         drop(far);
-        let shown = show(stream::pending(), near, Duration::from_millis(1));
+        let shown = write_output(stream::pending(), near, Duration::from_millis(1));
         timeout(Duration::from_secs(20), shown).await.unwrap().unwrap_err();
     }
 

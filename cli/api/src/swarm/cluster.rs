@@ -10,7 +10,7 @@ use skep_engine::docker::swarm::{InitRequest, JoinRequest, Swarm, SwarmSpec};
 use skep_engine::swarm::settings::Rotations;
 use skep_engine::{Error, ErrorKind};
 
-use super::Seen;
+use super::ObjectVersionParam;
 use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::query::{Body, Flag, Query};
@@ -43,23 +43,25 @@ async fn init(
     if version < Version(40) {
         request.data_path_port = 0;
     }
-    let founded = node.engine.swarm_init(&request, &node.program).await.map_err(unavailable)?;
+    let founded = node.engine.swarm_init(&request, &node.program).await.map_err(conflict_as_unavailable)?;
     Ok(Json(founded.node_id))
 }
 
 async fn join(State(node): State<Node>, Body(request): Body<JoinRequest>) -> Result<()> {
-    node.engine.swarm_join(&request, &node.program).await.map_err(unavailable)?;
+    node.engine.swarm_join(&request, &node.program).await.map_err(conflict_as_unavailable)?;
     Ok(())
 }
 
 #[derive(Deserialize)]
-struct Leaving {
+struct LeaveParams {
     #[serde(default)]
     force: Flag,
 }
 
-async fn leave(State(node): State<Node>, Query(asked): Query<Leaving>) -> Result<()> {
-    if let Some(warning) = node.engine.swarm_leave(asked.force.0, &node.program).await.map_err(unavailable)? {
+async fn leave(State(node): State<Node>, Query(asked): Query<LeaveParams>) -> Result<()> {
+    if let Some(warning) =
+        node.engine.swarm_leave(asked.force.0, &node.program).await.map_err(conflict_as_unavailable)?
+    {
         // Clients expect no answer.
         tracing::warn!(warning, "this node has left the swarm");
     }
@@ -68,21 +70,25 @@ async fn leave(State(node): State<Node>, Query(asked): Query<Leaving>) -> Result
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Change {
-    version: Seen,
+struct UpdateParams {
+    version: ObjectVersionParam,
     rotate_worker_token: Flag,
     rotate_manager_token: Flag,
     rotate_manager_unlock_key: Flag,
 }
 
-async fn update(State(node): State<Node>, Query(asked): Query<Change>, Body(spec): Body<SwarmSpec>) -> Result<()> {
+async fn update(
+    State(node): State<Node>,
+    Query(asked): Query<UpdateParams>,
+    Body(spec): Body<SwarmSpec>,
+) -> Result<()> {
     let rotations = Rotations {
         worker_token: asked.rotate_worker_token.0,
         manager_token: asked.rotate_manager_token.0,
         unlock_key: asked.rotate_manager_unlock_key.0,
     };
-    let version = asked.version.of("swarm")?;
-    Ok(node.engine.swarm().await?.respecify(version, &spec, rotations).await?)
+    let version = asked.version.parse_for("swarm")?;
+    Ok(node.engine.swarm().await?.replace_spec(version, &spec, rotations).await?)
 }
 
 async fn unlock_key(State(node): State<Node>) -> Result<Json<Value>> {
@@ -92,17 +98,17 @@ async fn unlock_key(State(node): State<Node>) -> Result<Json<Value>> {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Unlocking {
+struct UnlockRequest {
     #[serde(default)]
     unlock_key: String,
 }
 
-async fn unlock(State(node): State<Node>, Body(request): Body<Unlocking>) -> Result<()> {
+async fn unlock(State(node): State<Node>, Body(request): Body<UnlockRequest>) -> Result<()> {
     Ok(node.engine.unlock_swarm(&request.unlock_key, &node.program).await?)
 }
 
 /// Docker returns 503 for an operation that the node's swarm state does not allow.
-fn unavailable(error: Error) -> Failure {
+fn conflict_as_unavailable(error: Error) -> Failure {
     match error.kind() {
         ErrorKind::Conflict => Failure::from(error).with_status(StatusCode::SERVICE_UNAVAILABLE),
         _ => error.into(),

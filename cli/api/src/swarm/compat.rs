@@ -7,11 +7,11 @@ use skep_engine::docker::service::ContainerSpec;
 use crate::version::Version;
 
 /// The first API version that has all of these fields.
-pub(super) const COMPLETE: Version = Version(48);
+pub(super) const ALL_FIELDS_SINCE: Version = Version(48);
 
 /// Copies from the current spec the fields that a client of `version` does not know, and so cannot have meant to
 /// remove.
-pub(super) fn keep(version: Version, asked: &mut ContainerSpec, told: ContainerSpec) {
+pub(super) fn preserve_newer_fields(version: Version, asked: &mut ContainerSpec, told: ContainerSpec) {
     if version < Version(46) {
         asked.oom_score_adj = asked.oom_score_adj.or(told.oom_score_adj);
     }
@@ -25,12 +25,12 @@ pub(super) fn keep(version: Version, asked: &mut ContainerSpec, told: ContainerS
         if let Some(asked) =
             mounts.find(|it| it.kind == told.kind && it.source == told.source && it.target == told.target)
         {
-            keep_of_mount(version, asked, told);
+            preserve_newer_mount_fields(version, asked, told);
         }
     }
 }
 
-fn keep_of_mount(version: Version, asked: &mut Mount, told: Mount) {
+fn preserve_newer_mount_fields(version: Version, asked: &mut Mount, told: Mount) {
     let bind = told.bind_options.unwrap_or_default();
     if version < Version(42) && bind.create_mountpoint == Some(true) {
         asked.bind_options.get_or_insert_default().create_mountpoint.get_or_insert(true);
@@ -40,7 +40,7 @@ fn keep_of_mount(version: Version, asked: &mut Mount, told: Mount) {
     {
         asked.volume_options.get_or_insert_default().subpath.get_or_insert(subpath);
     }
-    if version < COMPLETE && asked.image_options.is_none() {
+    if version < ALL_FIELDS_SINCE && asked.image_options.is_none() {
         asked.image_options = told.image_options;
     }
 }
@@ -62,7 +62,7 @@ mod tests {
         let [told, written] = [told, written].map(|spec| from_value::<ContainerSpec>(spec).unwrap());
         for (version, expected) in [(Version(41), &told), (Version(46), &written)] {
             let mut asked = written.clone();
-            keep(version, &mut asked, told.clone());
+            preserve_newer_fields(version, &mut asked, told.clone());
             assert_eq!(&asked, expected);
         }
     }

@@ -17,7 +17,7 @@ use skep_engine::error::chain_of;
 use skep_engine::log_details::{escaped, prefix};
 use skep_engine::services::logs::{ReadServiceLogs, ServiceLog, ServiceLogLine};
 use skep_engine::swarm::Swarm;
-use skep_engine::time::{moment, rfc3339};
+use skep_engine::time::{parse_time_arg, rfc3339};
 use skep_runtime::LogStream;
 
 use crate::Node;
@@ -28,7 +28,7 @@ use crate::version::Version;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Asked {
+pub(super) struct LogsParams {
     stdout: Flag,
     stderr: Flag,
     follow: Flag,
@@ -38,8 +38,8 @@ pub(super) struct Asked {
     tail: String,
 }
 
-impl Asked {
-    fn read(&self) -> Result<ReadServiceLogs> {
+impl LogsParams {
+    fn to_request(&self) -> Result<ReadServiceLogs> {
         let stream = match (self.stdout.0, self.stderr.0) {
             (true, true) => None,
             (true, false) => Some(LogStream::Stdout),
@@ -53,56 +53,56 @@ impl Asked {
             "" | "all" => None,
             number => Some(number.parse().map_err(no_number)?),
         };
-        let since = (!self.since.is_empty()).then(|| moment(&self.since, Timestamp::now())).transpose()?;
+        let since = (!self.since.is_empty()).then(|| parse_time_arg(&self.since, Timestamp::now())).transpose()?;
         Ok(ReadServiceLogs { follow: self.follow.0, tail, since, stream })
     }
 }
 
-pub(super) async fn of_service(
+pub(super) async fn service_logs(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
-    Query(asked): Query<Asked>,
+    Query(asked): Query<LogsParams>,
 ) -> Result<Response> {
-    let read = asked.read()?;
+    let read = asked.to_request()?;
     let swarm = node.engine.swarm().await?;
     let service = swarm.service(&id).await?;
     let framing = framing(&service.spec.task_template);
-    answer(swarm, &service.id, &read, framing, version, &asked).await
+    logs_response(swarm, &service.id, &read, framing, version, &asked).await
 }
 
-pub(super) async fn of_task(
+pub(super) async fn task_logs(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
-    Query(asked): Query<Asked>,
+    Query(asked): Query<LogsParams>,
 ) -> Result<Response> {
-    let read = asked.read()?;
+    let read = asked.to_request()?;
     let swarm = node.engine.swarm().await?;
     let task = swarm.task(&id).await?;
     let framing = framing(&task.spec);
-    answer(swarm, &task.id, &read, framing, version, &asked).await
+    logs_response(swarm, &task.id, &read, framing, version, &asked).await
 }
 
 fn framing(task: &TaskSpec) -> Framing {
-    Framing::of_terminal(task.container_spec.as_ref().is_some_and(|container| container.tty == Some(true)))
+    Framing::for_terminal(task.container_spec.as_ref().is_some_and(|container| container.tty == Some(true)))
 }
 
-async fn answer(
+async fn logs_response(
     swarm: Swarm,
     id: &str,
     read: &ReadServiceLogs,
     framing: Framing,
     version: Version,
-    asked: &Asked,
+    asked: &LogsParams,
 ) -> Result<Response> {
     let lines = swarm.service_logs(id, read).await?;
     let details = asked.details.0.then(BTreeMap::new);
-    let writer = Writer { swarm, framing, timestamps: asked.timestamps.0, details };
+    let writer = LogFormatter { swarm, framing, timestamps: asked.timestamps.0, details };
     let pieces = stream::unfold((lines, writer), async |(mut lines, mut writer)| {
         loop {
             let said = lines.next().await?;
-            if let Some(piece) = writer.piece(said).await {
+            if let Some(piece) = writer.frame_entry(said).await {
                 return Some((Ok::<_, Infallible>(piece), (lines, writer)));
             }
         }
@@ -112,7 +112,7 @@ async fn answer(
 }
 
 /// Writes lines as docker's clients take them apart.
-struct Writer {
+struct LogFormatter {
     swarm: Swarm,
     framing: Framing,
     timestamps: bool,
@@ -120,16 +120,16 @@ struct Writer {
     details: Option<BTreeMap<String, String>>,
 }
 
-impl Writer {
-    async fn piece(&mut self, said: Result<ServiceLog, Error>) -> Option<Bytes> {
+impl LogFormatter {
+    async fn frame_entry(&mut self, said: Result<ServiceLog, Error>) -> Option<Bytes> {
         match said {
             Ok(ServiceLog::Line(line)) => {
                 let channel = match line.stream {
                     LogStream::Stdout => Channel::Stdout,
                     LogStream::Stderr => Channel::Stderr,
                 };
-                let details = self.details(&line).await;
-                Some(self.framing.frame(channel, &written(&line, self.timestamps, &details)))
+                let details = self.details_prefix(&line).await;
+                Some(self.framing.frame(channel, &format_line(&line, self.timestamps, &details)))
             }
             // The log protocol has no way to send a notice.
             Ok(ServiceLog::Notice(notice)) => {
@@ -143,7 +143,7 @@ impl Writer {
         }
     }
 
-    async fn details(&mut self, line: &ServiceLogLine) -> String {
+    async fn details_prefix(&mut self, line: &ServiceLogLine) -> String {
         let Some(known) = &mut self.details else { return String::new() };
         if let Some(details) = known.get(&line.task_id) {
             return details.clone();
@@ -156,7 +156,7 @@ impl Writer {
     }
 }
 
-fn written(line: &ServiceLogLine, timestamps: bool, details: &str) -> Vec<u8> {
+fn format_line(line: &ServiceLogLine, timestamps: bool, details: &str) -> Vec<u8> {
     let time = if timestamps { format!("{} ", rfc3339(line.time)) } else { String::new() };
     [time.as_bytes(), details.as_bytes(), &line.line].concat()
 }
@@ -168,7 +168,8 @@ mod tests {
 
     fn asked(stdout: bool, stderr: bool, tail: &str) -> Result<ReadServiceLogs> {
         let (stdout, stderr) = (Flag(stdout), Flag(stderr));
-        Asked { stdout, stderr, tail: tail.to_owned(), since: "0".to_owned(), ..Asked::default() }.read()
+        LogsParams { stdout, stderr, tail: tail.to_owned(), since: "0".to_owned(), ..LogsParams::default() }
+            .to_request()
     }
 
     #[test]
@@ -192,7 +193,7 @@ mod tests {
             stream: LogStream::Stdout,
             line: b"a b\n".to_vec(),
         };
-        assert_eq!(written(&line, true, "x=1 "), b"1970-01-01T00:00:00.000000000Z x=1 a b\n");
-        assert_eq!(written(&line, false, ""), b"a b\n");
+        assert_eq!(format_line(&line, true, "x=1 "), b"1970-01-01T00:00:00.000000000Z x=1 a b\n");
+        assert_eq!(format_line(&line, false, ""), b"a b\n");
     }
 }

@@ -31,17 +31,17 @@ pub(crate) fn routes() -> Router<Node> {
 /// Which version of an object was read.
 #[derive(Debug, Default, Deserialize)]
 #[serde(transparent)]
-struct Seen(String);
+struct ObjectVersionParam(String);
 
-impl Seen {
-    fn of(&self, kind: &str) -> Result<u64> {
+impl ObjectVersionParam {
+    fn parse_for(&self, kind: &str) -> Result<u64> {
         let Self(text) = self;
         text.parse().map_err(|_| Failure::bad_request(format!("invalid {kind} version '{text}'")))
     }
 }
 
 /// Docker's managers return 400 for an operation that the object's state does not allow.
-fn refused(error: Error) -> Failure {
+fn conflict_as_bad_request(error: Error) -> Failure {
     match error.kind() {
         ErrorKind::Conflict | ErrorKind::InUse => Failure::from(error).with_status(StatusCode::BAD_REQUEST),
         _ => error.into(),
@@ -55,9 +55,9 @@ mod tests {
 
     #[test]
     fn a_version_is_a_number() {
-        assert_eq!(Seen("18446744073709551615".to_owned()).of("node").unwrap(), u64::MAX);
+        assert_eq!(ObjectVersionParam("18446744073709551615".to_owned()).parse_for("node").unwrap(), u64::MAX);
         for text in ["", "-1", "latest"] {
-            let refused = Seen(text.to_owned()).of("node").unwrap_err();
+            let refused = ObjectVersionParam(text.to_owned()).parse_for("node").unwrap_err();
             assert_eq!(refused.message(), format!("invalid node version '{text}'"));
         }
     }

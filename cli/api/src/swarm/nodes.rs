@@ -7,10 +7,10 @@ use serde::Deserialize;
 use skep_engine::docker::node::{self as docker, NodeSpec};
 use skep_engine::nodes::ListNodes;
 
-use super::{Seen, refused};
+use super::{ObjectVersionParam, conflict_as_bad_request};
 use crate::Node;
 use crate::failure::Result;
-use crate::query::{Body, Filtered, Flag, Query};
+use crate::query::{Body, FiltersParam, Flag, Query};
 
 pub(super) fn routes() -> Router<Node> {
     Router::new()
@@ -19,7 +19,7 @@ pub(super) fn routes() -> Router<Node> {
         .route("/nodes/{id}/update", post(update))
 }
 
-async fn list(State(node): State<Node>, Filtered(filters): Filtered) -> Result<Json<Vec<docker::Node>>> {
+async fn list(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<Vec<docker::Node>>> {
     Ok(Json(node.engine.swarm().await?.list_nodes(&ListNodes { filters }).await?))
 }
 
@@ -28,27 +28,27 @@ async fn inspect(State(node): State<Node>, Path(id): Path<String>) -> Result<Jso
 }
 
 #[derive(Deserialize)]
-struct Change {
+struct UpdateParams {
     #[serde(default)]
-    version: Seen,
+    version: ObjectVersionParam,
 }
 
 async fn update(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<Change>,
+    Query(asked): Query<UpdateParams>,
     Body(spec): Body<NodeSpec>,
 ) -> Result<()> {
-    let version = asked.version.of("node")?;
-    node.engine.swarm().await?.update_node(&id, version, &spec).await.map_err(refused)
+    let version = asked.version.parse_for("node")?;
+    node.engine.swarm().await?.update_node(&id, version, &spec).await.map_err(conflict_as_bad_request)
 }
 
 #[derive(Deserialize)]
-struct Removal {
+struct RemoveParams {
     #[serde(default)]
     force: Flag,
 }
 
-async fn remove(State(node): State<Node>, Path(id): Path<String>, Query(asked): Query<Removal>) -> Result<()> {
-    node.engine.swarm().await?.remove_node(&id, asked.force.0).await.map_err(refused)
+async fn remove(State(node): State<Node>, Path(id): Path<String>, Query(asked): Query<RemoveParams>) -> Result<()> {
+    node.engine.swarm().await?.remove_node(&id, asked.force.0).await.map_err(conflict_as_bad_request)
 }

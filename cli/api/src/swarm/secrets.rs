@@ -9,17 +9,17 @@ use serde_json::{Value, json};
 use skep_engine::blobs::{BlobKind, ListBlobs};
 use skep_engine::docker::blob::{Blob, BlobSpec};
 
-use super::{Seen, refused};
+use super::{ObjectVersionParam, conflict_as_bad_request};
 use crate::Node;
 use crate::failure::{Failure, Result};
-use crate::query::{Body, Filtered, Query};
+use crate::query::{Body, FiltersParam, Query};
 use crate::version::Version;
 
 pub(super) fn routes() -> Router<Node> {
-    routes_of(BlobKind::Secret, "/secrets").merge(routes_of(BlobKind::Config, "/configs"))
+    routes_for_kind(BlobKind::Secret, "/secrets").merge(routes_for_kind(BlobKind::Config, "/configs"))
 }
 
-fn routes_of(kind: BlobKind, all: &str) -> Router<Node> {
+fn routes_for_kind(kind: BlobKind, all: &str) -> Router<Node> {
     Router::new()
         .route(all, get(list))
         .route(&format!("{all}/create"), post(create))
@@ -31,7 +31,7 @@ fn routes_of(kind: BlobKind, all: &str) -> Router<Node> {
 async fn list(
     State(node): State<Node>,
     Extension(kind): Extension<BlobKind>,
-    Filtered(filters): Filtered,
+    FiltersParam(filters): FiltersParam,
 ) -> Result<Json<Vec<Blob>>> {
     Ok(Json(node.engine.swarm().await?.list_blobs(kind, &ListBlobs { filters }).await?))
 }
@@ -59,9 +59,9 @@ async fn inspect(
 }
 
 #[derive(Deserialize)]
-struct Change {
+struct UpdateParams {
     #[serde(default)]
-    version: Seen,
+    version: ObjectVersionParam,
 }
 
 /// Docker updates only labels. skep also updates the content: a client that redeploys a stack sends both.
@@ -69,11 +69,11 @@ async fn update(
     State(node): State<Node>,
     Extension(kind): Extension<BlobKind>,
     Path(id): Path<String>,
-    Query(asked): Query<Change>,
+    Query(asked): Query<UpdateParams>,
     Body(spec): Body<BlobSpec>,
 ) -> Result<()> {
-    let version = asked.version.of(&kind.to_string())?;
-    node.engine.swarm().await?.respecify_blob(kind, &id, version, &spec).await.map_err(refused)?;
+    let version = asked.version.parse_for(&kind.to_string())?;
+    node.engine.swarm().await?.respecify_blob(kind, &id, version, &spec).await.map_err(conflict_as_bad_request)?;
     Ok(())
 }
 
@@ -82,6 +82,6 @@ async fn remove(
     Extension(kind): Extension<BlobKind>,
     Path(id): Path<String>,
 ) -> Result<StatusCode> {
-    node.engine.swarm().await?.remove_blob(kind, &id).await.map_err(refused)?;
+    node.engine.swarm().await?.remove_blob(kind, &id).await.map_err(conflict_as_bad_request)?;
     Ok(StatusCode::NO_CONTENT)
 }

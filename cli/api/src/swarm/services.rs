@@ -12,15 +12,15 @@ use skep_engine::services::image::Pinning;
 use skep_engine::services::{ListServices, insert_defaults};
 use skep_image::PullOptions;
 
-use super::{Seen, compat, logs};
+use super::{ObjectVersionParam, compat, logs};
 use crate::Node;
 use crate::failure::{Failure, Result};
-use crate::images::options;
-use crate::query::{Body, Filtered, Flag, Optional, Query};
+use crate::images::registry_options;
+use crate::query::{Body, FiltersParam, Flag, OptionalBody, Query};
 use crate::version::Version;
 
 /// The length of a local network's ID. Swarm networks have shorter IDs, or are referred to by name.
-const OWN_ID_LENGTH: usize = 64;
+const LOCAL_NETWORK_ID_LEN: usize = 64;
 
 pub(super) fn routes() -> Router<Node> {
     Router::new()
@@ -28,11 +28,11 @@ pub(super) fn routes() -> Router<Node> {
         .route("/services/create", post(create))
         .route("/services/{id}", get(inspect).delete(remove))
         .route("/services/{id}/update", post(update))
-        .route("/services/{id}/logs", get(logs::of_service))
+        .route("/services/{id}/logs", get(logs::service_logs))
 }
 
 #[derive(Deserialize)]
-struct Listing {
+struct ListParams {
     #[serde(default)]
     status: Flag,
 }
@@ -40,8 +40,8 @@ struct Listing {
 async fn list(
     State(node): State<Node>,
     version: Version,
-    Filtered(filters): Filtered,
-    Query(asked): Query<Listing>,
+    FiltersParam(filters): FiltersParam,
+    Query(asked): Query<ListParams>,
 ) -> Result<Json<Vec<Service>>> {
     let mut services = node.engine.swarm().await?.list_services(&ListServices { filters }).await?;
     if !asked.status.0 || version < Version(41) {
@@ -63,14 +63,14 @@ fn omit_first_content_version(service: &mut Service) {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Inspection {
+struct InspectParams {
     insert_defaults: Flag,
 }
 
 async fn inspect(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<Inspection>,
+    Query(asked): Query<InspectParams>,
 ) -> Result<Json<Service>> {
     let mut service = node.engine.swarm().await?.service(&id).await?;
     // In Docker, even a no-op update sets `PreviousSpec`; shepherd exits if it is missing.
@@ -97,7 +97,7 @@ async fn create(
     headers: HeaderMap,
     Body(mut spec): Body<ServiceSpec>,
 ) -> Result<(StatusCode, Json<CreateResponse>)> {
-    let registries = options(&node, &headers).await?;
+    let registries = registry_options(&node, &headers).await?;
     let swarm = node.engine.swarm().await?;
     name_builtin_networks(&node, &mut spec).await;
     let created = swarm.create_service_as_written(&spec, &registries, pinning(version, &registries)).await?;
@@ -108,7 +108,7 @@ async fn create(
 async fn name_builtin_networks(node: &Node, spec: &mut ServiceSpec) {
     for networks in [&mut spec.task_template.networks, &mut spec.networks] {
         for attachment in networks.as_deref_mut().unwrap_or_default() {
-            let Some(id) = attachment.target.clone().filter(|id| id.len() == OWN_ID_LENGTH) else { continue };
+            let Some(id) = attachment.target.clone().filter(|id| id.len() == LOCAL_NETWORK_ID_LEN) else { continue };
             if let Some(network) = node.engine.inspect_network(&id).await.ok().filter(is_builtin) {
                 attachment.target = Some(network.name);
             }
@@ -127,13 +127,13 @@ fn pinning(version: Version, registries: &PullOptions) -> Pinning {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Change {
-    version: Seen,
+struct UpdateParams {
+    version: ObjectVersionParam,
     registry_auth_from: String,
     rollback: String,
 }
 
-impl Change {
+impl UpdateParams {
     /// Whether images are to be pulled with the credentials of before the last change, where none are given.
     fn with_previous_auth(&self) -> Result<bool> {
         match self.registry_auth_from.as_str() {
@@ -157,25 +157,25 @@ async fn update(
     State(node): State<Node>,
     api: Version,
     Path(id): Path<String>,
-    Query(asked): Query<Change>,
+    Query(asked): Query<UpdateParams>,
     headers: HeaderMap,
-    Optional(mut spec): Optional<ServiceSpec>,
+    OptionalBody(mut spec): OptionalBody<ServiceSpec>,
 ) -> Result<Json<Value>> {
-    let (version, with_previous_auth) = (asked.version.of("service")?, asked.with_previous_auth()?);
+    let (version, with_previous_auth) = (asked.version.parse_for("service")?, asked.with_previous_auth()?);
     let is_rollback = asked.is_rollback()?;
     let swarm = node.engine.swarm().await?;
     let mut warnings = None;
     if is_rollback {
         swarm.roll_back_service(&id, version).await?;
     } else {
-        let registries = options(&node, &headers).await?;
+        let registries = registry_options(&node, &headers).await?;
         let pinning = Pinning { with_previous_auth, ..pinning(api, &registries) };
         name_builtin_networks(&node, &mut spec).await;
-        if api < compat::COMPLETE
+        if api < compat::ALL_FIELDS_SINCE
             && let Some(container) = &mut spec.task_template.container_spec
         {
             let told = swarm.service(&id).await?.spec.task_template.container_spec;
-            compat::keep(api, container, told.unwrap_or_default());
+            compat::preserve_newer_fields(api, container, told.unwrap_or_default());
         }
         let changed = swarm.update_service(&id, version, &spec, &registries, pinning).await?;
         warnings = Some(changed.warnings).filter(|warnings| !warnings.is_empty());
@@ -193,10 +193,10 @@ mod tests {
 
     #[test]
     fn an_update_says_in_words_what_it_takes_from_before() {
-        let change = |registry_auth_from: &str, rollback: &str| Change {
+        let change = |registry_auth_from: &str, rollback: &str| UpdateParams {
             registry_auth_from: registry_auth_from.to_owned(),
             rollback: rollback.to_owned(),
-            ..Change::default()
+            ..UpdateParams::default()
         };
         for (change, expected) in [
             (change("", ""), (Some(false), Some(false))),

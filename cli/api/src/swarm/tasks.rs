@@ -8,16 +8,16 @@ use skep_engine::docker::task::Task;
 use super::logs;
 use crate::Node;
 use crate::failure::Result;
-use crate::query::Filtered;
+use crate::query::FiltersParam;
 
 pub(super) fn routes() -> Router<Node> {
     Router::new()
         .route("/tasks", get(list))
         .route("/tasks/{id}", get(inspect))
-        .route("/tasks/{id}/logs", get(logs::of_task))
+        .route("/tasks/{id}/logs", get(logs::task_logs))
 }
 
-async fn list(State(node): State<Node>, Filtered(filters): Filtered) -> Result<Json<Vec<Task>>> {
+async fn list(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<Vec<Task>>> {
     Ok(Json(node.engine.swarm().await?.tasks(filters).await?))
 }
 

@@ -29,33 +29,38 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::Node;
 use crate::failure::{Failure, Result};
-use crate::query::{All, Flag};
-use crate::transfer::{self, SILENCE_MAX};
+use crate::query::{Flag, QueryPairs};
+use crate::transfer::{self, STALL_TIMEOUT};
 
 /// Clients before Docker 23 reach BuildKit through this route instead of `/grpc`.
 const NO_BUILDKIT: &str = "skep has no BuildKit for this client, and builds with buildah: set DOCKER_BUILDKIT=0, or build with \
                            docker buildx";
 /// Prefixes of a remote context URL. Anything else would name a file on this host.
-const REMOTE: [&str; 5] = ["http://", "https://", "git://", "git@", "github.com/"];
+const REMOTE_CONTEXT_PREFIXES: [&str; 5] = ["http://", "https://", "git://", "git@", "github.com/"];
 /// Lines that wait for the client. When there are more, the build waits.
-const WAITING: usize = 64;
+const OUTPUT_QUEUE_LEN: usize = 64;
 const LINE_BYTES_MAX: u64 = 16 << 10;
 
-pub(super) async fn build(State(node): State<Node>, asked: All, headers: HeaderMap, body: Body) -> Result<Response> {
-    let mut request = request(&asked)?;
+pub(super) async fn build(
+    State(node): State<Node>,
+    asked: QueryPairs,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response> {
+    let mut request = parse_build_request(&asked)?;
     let header = headers.get("x-registry-config").map(HeaderValue::as_bytes).unwrap_or_default();
-    request.logins = Some(logins(header));
+    request.logins = Some(registry_config_to_auth_file(header));
     request.runtime = Some(node.program.path.clone());
     let (output, input) = io::pipe().map_err(Error::Pipe)?;
     let (client, here) = io::pipe().map_err(Error::Pipe)?;
-    let (teller, lines) = mpsc::channel(WAITING);
+    let (teller, lines) = mpsc::channel(OUTPUT_QUEUE_LEN);
     let (last, wanted) = (teller.clone(), request.clone());
     let work = async move {
         // Closed with this, when the client leaves.
         let _here = here;
-        let built = transfer::read(body, move |archive| {
+        let built = transfer::read_body_blocking(body, move |archive| {
             // Spawn only now, so that a request waiting for a permit holds no thread.
-            let telling = spawn_blocking(move || tell(output, &teller));
+            let telling = spawn_blocking(move || forward_build_output(output, &teller));
             let built = run(&node.engine, &request, archive, (input, client));
             // All build output is sent before the result.
             match (built, Handle::current().block_on(telling)) {
@@ -64,7 +69,7 @@ pub(super) async fn build(State(node): State<Node>, asked: All, headers: HeaderM
             }
         });
         let end: Vec<Result<Line>> = match built.await {
-            Ok(id) => outcome(&wanted, &id).into_iter().map(Ok).collect(),
+            Ok(id) => success_lines(&wanted, &id).into_iter().map(Ok).collect(),
             Err(failure) => vec![Err(failure)],
         };
         for line in end {
@@ -73,7 +78,7 @@ pub(super) async fn build(State(node): State<Node>, asked: All, headers: HeaderM
     };
     // Polling the output stream also drives the build.
     let lines = stream::select(ReceiverStream::new(lines), stream::once(work).filter_map(|()| future::ready(None)));
-    Ok(transfer::told(transfer::begun(lines).await?))
+    Ok(transfer::progress_response(transfer::check_first_item(lines).await?))
 }
 
 /// Runs the build, writing its output to one pipe. EOF on the other pipe cancels it.
@@ -93,13 +98,13 @@ fn run(
 }
 
 /// Streams buildah's output until it ends or the client disconnects. Returns the error of a `RUN` step that failed.
-fn tell(output: impl Read, teller: &mpsc::Sender<Result<Line>>) -> Option<String> {
+fn forward_build_output(output: impl Read, teller: &mpsc::Sender<Result<Line>>) -> Option<String> {
     let mut output = BufReader::new(output);
     let (mut line, mut failure) = (Vec::new(), None);
     while output.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).is_ok_and(|count| count > 0) {
         let text = String::from_utf8_lossy(&line);
         failure = failed_step(&text).or(failure);
-        if transfer::send(&Handle::current(), teller, Ok(Line::stream(text)), SILENCE_MAX).is_err() {
+        if transfer::send_blocking(&Handle::current(), teller, Ok(Line::stream(text)), STALL_TIMEOUT).is_err() {
             break;
         }
         line.clear();
@@ -115,7 +120,7 @@ fn failed_step(line: &str) -> Option<String> {
 }
 
 /// What clients look for at the end.
-fn outcome(request: &BuildImage, id: &ImageId) -> Vec<Line> {
+fn success_lines(request: &BuildImage, id: &ImageId) -> Vec<Line> {
     if request.quiet {
         return vec![Line::stream(format!("{id}\n"))];
     }
@@ -135,7 +140,7 @@ struct Ulimit {
 }
 
 /// What is built, and how.
-fn request(asked: &All) -> Result<BuildImage> {
+fn parse_build_request(asked: &QueryPairs) -> Result<BuildImage> {
     let one = |name: &str| asked.of(name).into_iter().next().unwrap_or_default();
     let is_set = |name: &str| Flag::of(&one(name)).0;
     if one("version") == "2" {
@@ -150,7 +155,7 @@ fn request(asked: &All) -> Result<BuildImage> {
         }
     }
     let context = one("remote");
-    if !context.is_empty() && !REMOTE.iter().any(|beginning| context.starts_with(beginning)) {
+    if !context.is_empty() && !REMOTE_CONTEXT_PREFIXES.iter().any(|beginning| context.starts_with(beginning)) {
         return Err(Failure::bad_request(format!(
             "remote={context} is not a URL; upload a local context as a tar archive"
         )));
@@ -159,7 +164,7 @@ fn request(asked: &All) -> Result<BuildImage> {
     let tags = tags.map(|tag| tag.parse::<Reference>().map_err(|error| Failure::bad_request(chain_of(&error))));
     Ok(BuildImage {
         context,
-        options: options(asked)?,
+        options: to_build_flags(asked)?,
         tags: tags.collect::<Result<_>>()?,
         pull: is_set("pull"),
         no_cache: is_set("nocache"),
@@ -171,18 +176,18 @@ fn request(asked: &All) -> Result<BuildImage> {
 }
 
 /// The flags of the command line that stand for docker's parameters.
-fn options(asked: &All) -> Result<Vec<(String, String)>> {
+fn to_build_flags(asked: &QueryPairs) -> Result<Vec<(String, String)>> {
     let mut options: Vec<(&str, String)> = Vec::new();
     for (name, option) in [("extrahosts", "add-host"), ("securityopt", "security-opt")] {
         options.extend(asked.of(name).into_iter().map(|value| (option, value)));
     }
     // An argument without a value is one that the client's environment does not have.
-    let arguments: BTreeMap<String, Option<String>> = json_of(asked, "buildargs")?;
+    let arguments: BTreeMap<String, Option<String>> = parse_json_param(asked, "buildargs")?;
     let given = arguments.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?)));
     options.extend(given.map(|argument| ("build-arg", argument)));
-    let labels: BTreeMap<String, String> = json_of(asked, "labels")?;
+    let labels: BTreeMap<String, String> = parse_json_param(asked, "labels")?;
     options.extend(labels.into_iter().map(|(name, value)| ("label", format!("{name}={value}"))));
-    let limits: Vec<Ulimit> = json_of(asked, "ulimits")?;
+    let limits: Vec<Ulimit> = parse_json_param(asked, "ulimits")?;
     options.extend(limits.into_iter().map(|Ulimit { name, soft, hard }| ("ulimit", format!("{name}={soft}:{hard}"))));
     for (name, option) in [
         ("dockerfile", "file"),
@@ -212,7 +217,7 @@ fn options(asked: &All) -> Result<Vec<(String, String)>> {
 }
 
 /// Parses a JSON query parameter. Missing or empty yields the default.
-fn json_of<T: DeserializeOwned + Default>(asked: &All, name: &str) -> Result<T> {
+fn parse_json_param<T: DeserializeOwned + Default>(asked: &QueryPairs, name: &str) -> Result<T> {
     let text = asked.of(name).into_iter().next().filter(|text| !text.is_empty());
     let read =
         text.map(|text| serde_json::from_str(&text).and_then(|value| T::deserialize(Lenient(value)))).transpose();
@@ -232,7 +237,7 @@ struct Login {
 
 /// Converts the `X-Registry-Config` header to the format of an auth file. As in Docker, an invalid header means no
 /// credentials.
-fn logins(header: &[u8]) -> String {
+fn registry_config_to_auth_file(header: &[u8]) -> String {
     let config = GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
     let text = GeneralPurpose::new(&URL_SAFE, config).decode(header).unwrap_or_default();
     let logins: BTreeMap<String, Login> = serde_json::from_slice(&text).unwrap_or_default();
@@ -260,7 +265,7 @@ mod tests {
     async fn read(query: &str) -> Result<BuildImage> {
         let asked = Request::builder().uri(format!("/build?{query}")).body(Body::empty()).unwrap();
         let (mut parts, _) = asked.into_parts();
-        request(&All::from_request_parts(&mut parts, &()).await?)
+        parse_build_request(&QueryPairs::from_request_parts(&mut parts, &()).await?)
     }
 
     #[tokio::test]
@@ -297,14 +302,14 @@ mod tests {
     fn logins_come_with_the_request() {
         let header = GeneralPurpose::new(&URL_SAFE, GeneralPurposeConfig::new())
             .encode(r#"{"r.example":{"username":"a","password":"b","serveraddress":"r.example"}}"#);
-        assert_eq!(logins(header.as_bytes()), r#"{"auths":{"r.example":{"auth":"YTpi"}}}"#);
-        assert_eq!(logins(b"?"), r#"{"auths":{}}"#);
+        assert_eq!(registry_config_to_auth_file(header.as_bytes()), r#"{"auths":{"r.example":{"auth":"YTpi"}}}"#);
+        assert_eq!(registry_config_to_auth_file(b"?"), r#"{"auths":{}}"#);
     }
 
     #[tokio::test]
     async fn output_is_told_line_by_line() {
-        let (teller, mut lines) = mpsc::channel(WAITING);
-        spawn_blocking(move || tell(&b"STEP 1\nSTEP"[..], &teller)).await.unwrap();
+        let (teller, mut lines) = mpsc::channel(OUTPUT_QUEUE_LEN);
+        spawn_blocking(move || forward_build_output(&b"STEP 1\nSTEP"[..], &teller)).await.unwrap();
         assert_eq!(lines.recv().await.unwrap().unwrap(), Line::stream("STEP 1\n"));
         assert_eq!(lines.recv().await.unwrap().unwrap(), Line::stream("STEP"));
         assert!(lines.recv().await.is_none());

@@ -16,7 +16,7 @@ const PROTOCOL: &str = "h2c";
 
 /// The `Builder-Version` ping header: `2` is BuildKit. Clients before Docker 23 get `1`, since they would reach
 /// BuildKit through `/build`, which only runs classic builds.
-pub(super) fn builder(builds: &BuildRelay, asked: &HeaderMap) -> &'static str {
+pub(super) fn builder_version(builds: &BuildRelay, asked: &HeaderMap) -> &'static str {
     let agent = asked.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
     let release = agent.strip_prefix("Docker-Client/").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
     match builds.server().is_ok() && release.is_none_or(|release| release >= 23) {
@@ -26,20 +26,23 @@ pub(super) fn builder(builds: &BuildRelay, asked: &HeaderMap) -> &'static str {
 }
 
 /// `POST /grpc`: calls from the client to BuildKit.
-pub(super) async fn answer(State(node): State<Node>, request: Request) -> Result<Response> {
-    switch(request, |client| node.builds.answer(client))
+pub(super) async fn relay_grpc(State(node): State<Node>, request: Request) -> Result<Response> {
+    upgrade_to_h2c(request, |client| node.builds.serve_grpc(client))
 }
 
 /// `POST /session`: calls from BuildKit to the client.
-pub(super) async fn attend(State(node): State<Node>, request: Request) -> Result<Response> {
+pub(super) async fn relay_session(State(node): State<Node>, request: Request) -> Result<Response> {
     node.builds.server()?;
     let headers = request.headers().clone();
-    switch(request, |client| node.builds.attend(headers, client))
+    upgrade_to_h2c(request, |client| node.builds.proxy_session(headers, client))
 }
 
 /// Answers, and gives the connection to `talk`.
 #[allow(clippy::disallowed_methods, reason = "it ends with its connection, for which the server waits")]
-fn switch<T>(mut request: Request, talk: impl FnOnce(TokioIo<Upgraded>) -> T + Send + 'static) -> Result<Response>
+fn upgrade_to_h2c<T>(
+    mut request: Request,
+    talk: impl FnOnce(TokioIo<Upgraded>) -> T + Send + 'static,
+) -> Result<Response>
 where
     T: Future<Output = ()> + Send + 'static,
 {
@@ -75,7 +78,7 @@ mod tests {
         let roots = Roots { root: "/nowhere".into(), run_root: "/nowhere".into(), cgroup_parent: "/skep".to_owned() };
         let builds = |server| BuildRelay::new(Engine::new(roots.clone()), server);
         let told = |builds: &BuildRelay, agent| {
-            builder(builds, &HeaderMap::from_iter([(header::USER_AGENT, HeaderValue::from_static(agent))]))
+            builder_version(builds, &HeaderMap::from_iter([(header::USER_AGENT, HeaderValue::from_static(agent))]))
         };
         let there = builds(Some(BuildKit::default()));
         for (agent, version) in
@@ -91,7 +94,7 @@ mod tests {
         let refusal = |protocol: Option<&'static str>| {
             let mut request = Request::new(Body::empty());
             request.headers_mut().extend(protocol.map(|name| (header::UPGRADE, HeaderValue::from_static(name))));
-            switch(request, |_| std::future::ready(())).unwrap_err().message().to_owned()
+            upgrade_to_h2c(request, |_| std::future::ready(())).unwrap_err().message().to_owned()
         };
         assert_eq!(refusal(None), "no upgrade proto in request");
         assert_eq!(refusal(Some("tcp")), "protocol \"tcp\" not supported");

@@ -8,18 +8,18 @@ use futures::{TryStreamExt, future};
 use jiff::Timestamp;
 use serde::Deserialize;
 use skep_engine::docker::event::Message;
-use skep_engine::events::{News, ReadEvents};
-use skep_engine::time::moment;
+use skep_engine::events::{EventItem, ReadEvents};
+use skep_engine::time::parse_time_arg;
 
 use crate::Node;
 use crate::failure::Result;
-use crate::json_stream::Records;
-use crate::query::{Query, filters};
+use crate::json_stream::JsonStreamFormat;
+use crate::query::{Query, parse_filters};
 use crate::version::Version;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Listening {
+pub(super) struct EventsParams {
     since: String,
     until: String,
     filters: Option<String>,
@@ -28,18 +28,18 @@ pub(super) struct Listening {
 pub(super) async fn events(
     State(node): State<Node>,
     version: Version,
-    Query(asked): Query<Listening>,
+    Query(asked): Query<EventsParams>,
     headers: HeaderMap,
 ) -> Result<Response> {
     let now = Timestamp::now();
-    let at = |text: &str| (!text.is_empty()).then(|| moment(text, now)).transpose();
+    let at = |text: &str| (!text.is_empty()).then(|| parse_time_arg(text, now)).transpose();
     let (since, until) = (at(&asked.since)?, at(&asked.until)?);
-    let request = ReadEvents { since, until, filters: filters(asked.filters.as_deref())? };
+    let request = ReadEvents { since, until, filters: parse_filters(asked.filters.as_deref())? };
     let news = node.engine.events(request).await?;
-    let usual = if version < Version(52) { Records::JSON } else { Records::LINES };
-    let records = Records::named(&headers).unwrap_or(usual);
-    let told = news.try_filter_map(|news| future::ready(Ok(event(news))));
-    let told = told.map_ok(move |event| records.record(&event)).inspect_err(|error| {
+    let usual = if version < Version(52) { JsonStreamFormat::JSON } else { JsonStreamFormat::LINES };
+    let records = JsonStreamFormat::from_accept_header(&headers).unwrap_or(usual);
+    let told = news.try_filter_map(|news| future::ready(Ok(to_event_message(news))));
+    let told = told.map_ok(move |event| records.encode_record(&event)).inspect_err(|error| {
         tracing::warn!(%error, "a client's events end");
     });
     Ok(([(header::CONTENT_TYPE, records.content_type())], Body::from_stream(told)).into_response())
@@ -47,10 +47,10 @@ pub(super) async fn events(
 
 /// Notices are only logged: the protocol cannot carry them. Events keep the legacy action and ID fields in every
 /// version, although Docker drops them from 1.52: Python clients use the newest version and still read those fields.
-fn event(news: News) -> Option<Message> {
+fn to_event_message(news: EventItem) -> Option<Message> {
     match news {
-        News::Event(event) => Some(event),
-        News::Notice(notice) => {
+        EventItem::Event(event) => Some(event),
+        EventItem::Notice(notice) => {
             tracing::warn!(notice, "incomplete events");
             None
         }
@@ -64,7 +64,7 @@ mod tests {
     #[test]
     fn an_event_is_told_as_clients_of_old_read_it_and_a_notice_is_not() {
         let pull = Message { status: "pull".to_owned(), id: "app".to_owned(), ..Message::default() };
-        assert_eq!(event(News::Event(pull.clone())), Some(pull));
-        assert_eq!(event(News::Notice("why".to_owned())), None);
+        assert_eq!(to_event_message(EventItem::Event(pull.clone())), Some(pull));
+        assert_eq!(to_event_message(EventItem::Notice("why".to_owned())), None);
     }
 }

@@ -9,39 +9,39 @@ use skep_engine::usage::Kind;
 
 use crate::Node;
 use crate::failure::Result;
-use crate::images::shape_summary;
-use crate::query::{All, Flag};
-use crate::response::value;
-use crate::transfer::aside;
+use crate::images::adapt_summary_to_version;
+use crate::query::{Flag, QueryPairs};
+use crate::response::to_json_value;
+use crate::transfer::run_blocking;
 use crate::version::Version;
 
-pub(super) async fn disk_usage(State(node): State<Node>, version: Version, asked: All) -> Result<Json<Value>> {
+pub(super) async fn disk_usage(State(node): State<Node>, version: Version, asked: QueryPairs) -> Result<Json<Value>> {
     let words = asked.of("type");
     let kinds = match words.is_empty() || version < Version(42) {
         true => Kind::ALL.to_vec(),
         false => words.iter().map(|word| Kind::of_word(word)).collect::<Result<_, Error>>()?,
     };
     let measured = kinds.clone();
-    let mut usage = aside(move || node.engine.disk_usage(&measured)).await?;
-    usage.images.iter_mut().for_each(|image| shape_summary(image, version));
+    let mut usage = run_blocking(move || node.engine.disk_usage(&measured)).await?;
+    usage.images.iter_mut().for_each(|image| adapt_summary_to_version(image, version));
     let is_verbose = asked.of("verbose").first().is_some_and(|text| Flag::of(text).0);
-    Ok(Json(told(&usage, &kinds, version, is_verbose)))
+    Ok(Json(usage_for_version(&usage, &kinds, version, is_verbose)))
 }
 
 /// Since API 1.52 the response has totals, which include the items if `verbose` is set. Otherwise the items stay in
 /// their legacy fields.
-fn told(usage: &DiskUsage, kinds: &[Kind], version: Version, is_verbose: bool) -> Value {
-    let mut things = things(usage, kinds);
+fn usage_for_version(usage: &DiskUsage, kinds: &[Kind], version: Version, is_verbose: bool) -> Value {
+    let mut things = legacy_usage_fields(usage, kinds);
     if version < Version(52) {
         return things;
     }
     let mut told = Map::new();
     for kind in Kind::ALL.into_iter().filter(|kind| kinds.contains(kind)) {
-        let mut sums = value(&kind.totals(usage));
+        let mut sums = to_json_value(&kind.totals(usage));
         if is_verbose {
             sums["Items"] = things[kind.field()].take();
         }
-        told.insert(sums_of(kind).to_owned(), sums);
+        told.insert(totals_field_name(kind).to_owned(), sums);
     }
     if let Value::Object(things) = things
         && !is_verbose
@@ -51,7 +51,7 @@ fn told(usage: &DiskUsage, kinds: &[Kind], version: Version, is_verbose: bool) -
     Value::Object(told)
 }
 
-fn sums_of(kind: Kind) -> &'static str {
+fn totals_field_name(kind: Kind) -> &'static str {
     match kind {
         Kind::Image => "ImageUsage",
         Kind::Container => "ContainerUsage",
@@ -61,8 +61,8 @@ fn sums_of(kind: Kind) -> &'static str {
 }
 
 /// Kinds that were not requested are `null`, as opposed to empty.
-fn things(usage: &DiskUsage, kinds: &[Kind]) -> Value {
-    let mut things = value(usage);
+fn legacy_usage_fields(usage: &DiskUsage, kinds: &[Kind]) -> Value {
+    let mut things = to_json_value(usage);
     for kind in Kind::ALL.into_iter().filter(|kind| !kinds.contains(kind)) {
         things[kind.field()] = Value::Null;
     }
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn what_was_not_asked_for_is_null() {
-        let told = told(&DiskUsage::default(), &[Kind::Volume], Version(51), false);
+        let told = usage_for_version(&DiskUsage::default(), &[Kind::Volume], Version(51), false);
         assert_eq!((&told["Volumes"], &told["Images"], &told["BuildCache"]), (&json!([]), &Value::Null, &Value::Null));
         assert_eq!(told.get("VolumeUsage"), None);
     }
@@ -87,7 +87,7 @@ mod tests {
     fn things_are_for_who_wants_more_than_sums() {
         let build_cache = vec![BuildCache { id: "all".to_owned(), size: 7, ..BuildCache::default() }];
         let usage = DiskUsage { build_cache, ..DiskUsage::default() };
-        let told = |is_verbose| told(&usage, &[Kind::BuildCache], Version(52), is_verbose);
+        let told = |is_verbose| usage_for_version(&usage, &[Kind::BuildCache], Version(52), is_verbose);
         let sums = json!({"ActiveCount": 0, "TotalCount": 1, "Reclaimable": 7, "TotalSize": 7});
         assert_eq!((&told(false)["BuildCacheUsage"], &told(false)["BuildCache"][0]["ID"]), (&sums, &json!("all")));
         let verbose = told(true);

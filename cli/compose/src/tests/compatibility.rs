@@ -30,7 +30,7 @@ fn env_files_in_other_encodings_are_read_or_refused_by_name() {
 #[test]
 fn only_a_missing_env_file_is_skipped() {
     let complete =
-        |kind: io::ErrorKind| crate::complete(&mut Environment::new(), "/p".as_ref(), &[], &|_| Err(kind.into()));
+        |kind: io::ErrorKind| crate::load_env_files(&mut Environment::new(), "/p".as_ref(), &[], &|_| Err(kind.into()));
     assert!(complete(io::ErrorKind::NotFound).is_ok() && complete(io::ErrorKind::IsADirectory).is_ok());
     assert!(complete(io::ErrorKind::PermissionDenied).unwrap_err().to_string().starts_with("open /p/.env"));
 }

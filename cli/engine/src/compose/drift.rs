@@ -12,48 +12,48 @@ use crate::docker::volume::{self, Volume};
 use crate::networks::{BRIDGE_OPTION, VXLAN_OPTION};
 
 /// Labels with this prefix record which tool created an object and are not part of its configuration.
-const OF_TOOLS: &str = "com.docker.";
+const TOOL_LABEL_PREFIX: &str = "com.docker.";
 
 /// A warning if an existing network differs from its definition. `remedy` says how to recreate it.
-pub(crate) fn network(asked: &CreateRequest, present: &Network, remedy: &str) -> Option<String> {
+pub(crate) fn network_drift_warning(asked: &CreateRequest, present: &Network, remedy: &str) -> Option<String> {
     // A network is given these where its file does not name them.
     let is_given = |name: &str, is_asked: bool| !is_asked && [BRIDGE_OPTION, VXLAN_OPTION].contains(&name);
     let settings = [
         ("driver", asked.driver != present.driver),
-        ("driver_opts", differ(asked.options.as_ref(), present.options.as_ref(), is_given)),
-        ("ipam", asked.ipam.as_ref().is_some_and(|ipam| has_other_addresses(ipam, &present.ipam))),
+        ("driver_opts", maps_differ(asked.options.as_ref(), present.options.as_ref(), is_given)),
+        ("ipam", asked.ipam.as_ref().is_some_and(|ipam| ipam_differs(ipam, &present.ipam))),
         ("enable_ipv4", asked.enable_ipv4.unwrap_or(true) != present.enable_ipv4.unwrap_or(true)),
         ("enable_ipv6", asked.enable_ipv6.flatten().unwrap_or_default() != present.enable_ipv6),
         ("internal", asked.internal != present.internal),
         // Any container on the host can join a local network anyway.
         ("attachable", present.scope == "swarm" && asked.attachable != present.attachable),
-        ("labels", differ(asked.labels.as_ref(), present.labels.as_ref(), is_of_tools)),
+        ("labels", maps_differ(asked.labels.as_ref(), present.labels.as_ref(), is_tool_label)),
     ];
-    told("network", &present.name, &settings, remedy)
+    drift_warning("network", &present.name, &settings, remedy)
 }
 
 /// A warning if an existing volume differs from its definition.
-pub(crate) fn volume(asked: &volume::CreateRequest, present: &Volume, remedy: &str) -> Option<String> {
+pub(crate) fn volume_drift_warning(asked: &volume::CreateRequest, present: &Volume, remedy: &str) -> Option<String> {
     let settings = [
         ("driver", asked.driver.as_ref().is_some_and(|driver| *driver != present.driver)),
-        ("driver_opts", differ(asked.driver_opts.as_ref(), present.options.as_ref(), |_, _| false)),
-        ("labels", differ(asked.labels.as_ref(), present.labels.as_ref(), is_of_tools)),
+        ("driver_opts", maps_differ(asked.driver_opts.as_ref(), present.options.as_ref(), |_, _| false)),
+        ("labels", maps_differ(asked.labels.as_ref(), present.labels.as_ref(), is_tool_label)),
     ];
-    told("volume", &present.name, &settings, remedy)
+    drift_warning("volume", &present.name, &settings, remedy)
 }
 
-fn told(kind: &str, name: &str, settings: &[(&str, bool)], remedy: &str) -> Option<String> {
+fn drift_warning(kind: &str, name: &str, settings: &[(&str, bool)], remedy: &str) -> Option<String> {
     let others: Vec<&str> = settings.iter().filter(|(_, differs)| *differs).map(|(setting, _)| *setting).collect();
     let others = (!others.is_empty()).then(|| others.join(", "))?;
     Some(format!("{kind} {name} stays as it is, though its file says otherwise ({others}): {remedy}"))
 }
 
-fn is_of_tools(label: &str, _: bool) -> bool {
-    label.starts_with(OF_TOOLS)
+fn is_tool_label(label: &str, _: bool) -> bool {
+    label.starts_with(TOOL_LABEL_PREFIX)
 }
 
 /// Whether two maps differ, ignoring the keys for which `is_left_out(key, is_requested)` holds.
-fn differ(asked: Option<&Texts>, present: Option<&Texts>, is_left_out: impl Fn(&str, bool) -> bool) -> bool {
+fn maps_differ(asked: Option<&Texts>, present: Option<&Texts>, is_left_out: impl Fn(&str, bool) -> bool) -> bool {
     let text = |texts: Option<&Texts>, name: &str| texts.and_then(|texts| texts.get(name)).cloned();
     let mut names = asked.into_iter().chain(present).flat_map(BTreeMap::keys);
     names.any(|name| {
@@ -63,23 +63,23 @@ fn differ(asked: Option<&Texts>, present: Option<&Texts>, is_left_out: impl Fn(&
 }
 
 /// Whether a network's addresses differ from the requested ones. Unspecified values match anything.
-fn has_other_addresses(asked: &Ipam, present: &Ipam) -> bool {
-    let (asked, present) = (pools(asked), pools(present));
+fn ipam_differs(asked: &Ipam, present: &Ipam) -> bool {
+    let (asked, present) = (pools_by_subnet(asked), pools_by_subnet(present));
     let is_ipv6 = |subnet: &str| subnet.contains(':');
     let is_open = |subnet: &str| !asked.keys().any(|other| is_ipv6(other) == is_ipv6(subnet));
-    asked.iter().any(|(subnet, pool)| present.get(subnet).is_none_or(|present| is_other(pool, present)))
+    asked.iter().any(|(subnet, pool)| present.get(subnet).is_none_or(|present| pool_differs(pool, present)))
         || present.keys().any(|subnet| !asked.contains_key(subnet) && !is_open(subnet))
 }
 
 /// By their subnets.
-fn pools(ipam: &Ipam) -> BTreeMap<String, &IpamConfig> {
+fn pools_by_subnet(ipam: &Ipam) -> BTreeMap<String, &IpamConfig> {
     let all = ipam.config.iter().flatten();
-    all.filter_map(|pool| Some((plain(pool.subnet.as_deref()?), pool))).collect()
+    all.filter_map(|pool| Some((canonical_address(pool.subnet.as_deref()?), pool))).collect()
 }
 
-fn is_other(asked: &IpamConfig, present: &IpamConfig) -> bool {
+fn pool_differs(asked: &IpamConfig, present: &IpamConfig) -> bool {
     let is_other = |asked: Option<&String>, present: Option<&String>| {
-        asked.is_some_and(|asked| present.is_none_or(|present| plain(asked) != plain(present)))
+        asked.is_some_and(|asked| present.is_none_or(|present| canonical_address(asked) != canonical_address(present)))
     };
     let reserved = present.auxiliary_addresses.as_ref();
     is_other(asked.gateway.as_ref(), present.gateway.as_ref())
@@ -92,7 +92,7 @@ fn is_other(asked: &IpamConfig, present: &IpamConfig) -> bool {
 }
 
 /// The canonical form of an address or subnet.
-fn plain(text: &str) -> String {
+fn canonical_address(text: &str) -> String {
     let subnet = text.parse::<IpNet>().map(|subnet| subnet.trunc().to_string());
     subnet.or_else(|_| text.parse::<IpAddr>().map(|address| address.to_string())).unwrap_or_else(|_| text.to_owned())
 }
@@ -109,7 +109,7 @@ mod tests {
             format!("services: {{a: {{image: a, networks: [n]}}}}\nnetworks:\n  n: {{labels: {{a: b}}, {settings}}}\n");
         let project = project(&text);
         let network = &project.networks["n"];
-        shared::network(network, network.labels.clone(), "overlay")
+        shared::to_network_request(network, network.labels.clone(), "overlay")
     }
 
     /// The swarm's network that was asked for.
@@ -132,7 +132,7 @@ mod tests {
     fn whatever_differs_of_a_network_is_named() {
         let before = "ipam: {config: [{subnet: 10.9.0.0/24, gateway: 10.9.0.1}]}, driver_opts: {encrypted: \"\"}";
         let present = made(&asked(before));
-        let told = |settings: &str| network(&asked(settings), &present, "give it another name");
+        let told = |settings: &str| network_drift_warning(&asked(settings), &present, "give it another name");
         assert_eq!(told(before), None);
         assert_eq!(told("driver_opts: {encrypted: \"\"}"), None, "its addresses may be any");
         for (settings, others) in [
@@ -146,7 +146,7 @@ mod tests {
             assert!(words.contains(&format!("({others}): give it another name")), "{settings}: {words}");
         }
         let relabelled = CreateRequest { labels: None, ..asked(before) };
-        assert!(network(&relabelled, &present, "").unwrap().contains("(labels)"));
+        assert!(network_drift_warning(&relabelled, &present, "").unwrap().contains("(labels)"));
     }
 
     #[test]
@@ -155,7 +155,7 @@ mod tests {
         let present = Volume { driver: "local".to_owned(), options: texts("nfs"), ..Volume::default() };
         let asked =
             |value: &str| volume::CreateRequest { driver_opts: texts(value), ..volume::CreateRequest::default() };
-        assert_eq!(volume(&asked("nfs"), &present, ""), None);
-        assert!(volume(&asked("tmpfs"), &present, "").unwrap().contains("(driver_opts)"));
+        assert_eq!(volume_drift_warning(&asked("nfs"), &present, ""), None);
+        assert!(volume_drift_warning(&asked("tmpfs"), &present, "").unwrap().contains("(driver_opts)"));
     }
 }

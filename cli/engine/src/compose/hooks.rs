@@ -6,14 +6,14 @@ use skep_cluster::model::GRACE_DEFAULT_NS;
 use skep_compose::model::{Hook, Service};
 use skep_runtime::{ExecOptions, Output, Runtime};
 
-use super::shared::variables;
-use crate::blocking::aside;
+use super::shared::to_env_list;
+use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::streams::AsyncSession;
 
 /// The minimum time for `pre_stop` hooks: with no grace period they would not even start.
-const LAST_HOOKS_MIN: Duration = Duration::from_secs(2);
+const PRE_STOP_MIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs hooks in order. Used for local containers and for swarm tasks.
 ///
@@ -23,7 +23,7 @@ pub(crate) async fn run(runtime: &Runtime, container: &str, when: &str, hooks: V
     for options in hooks {
         let command = options.args.join(" ");
         let (runtime, container) = (runtime.clone(), container.to_owned());
-        let mut session = AsyncSession::new(aside(move || Ok(runtime.exec(&container, &options)?)).await?)?;
+        let mut session = AsyncSession::new(run_blocking(move || Ok(runtime.exec(&container, &options)?)).await?)?;
         while let Some(output) = session.next().await? {
             if let Output::Ended(code) = output
                 && code != 0
@@ -35,10 +35,10 @@ pub(crate) async fn run(runtime: &Runtime, container: &str, when: &str, hooks: V
     Ok(())
 }
 
-fn options(hook: &Hook) -> ExecOptions {
+fn to_exec_options(hook: &Hook) -> ExecOptions {
     ExecOptions {
         args: hook.command.clone(),
-        env: variables(&hook.environment),
+        env: to_env_list(&hook.environment),
         user: hook.user.clone(),
         working_dir: hook.working_dir.clone(),
         privileged: hook.privileged,
@@ -56,18 +56,18 @@ impl Engine {
             return Ok(());
         }
         let engine = self.clone();
-        let runtime = aside(move || engine.runtime()).await?;
-        let done = run(&runtime, container, when, hooks.iter().map(options).collect()).await;
+        let runtime = run_blocking(move || engine.runtime()).await?;
+        let done = run(&runtime, container, when, hooks.iter().map(to_exec_options).collect()).await;
         done.map_err(|error| error.because(format!("container {container}")))
     }
 
     /// Runs the `pre_stop` hooks. A hook that fails or exceeds the grace period does not prevent the stop. `seconds`
     /// overrides the grace period; a negative value means no limit.
-    pub(super) async fn run_last_hooks(&self, container: &str, service: Option<&Service>, seconds: Option<i64>) {
+    pub(super) async fn run_pre_stop_hooks(&self, container: &str, service: Option<&Service>, seconds: Option<i64>) {
         let Some(service) = service else { return };
         let asked = seconds.map(|seconds| seconds.saturating_mul(1_000_000_000));
         let grace_ns = asked.or(service.stop_grace_period.map(|time| time.0)).unwrap_or(GRACE_DEFAULT_NS);
-        let grace = u64::try_from(grace_ns).map_or(Duration::MAX, Duration::from_nanos).max(LAST_HOOKS_MIN);
+        let grace = u64::try_from(grace_ns).map_or(Duration::MAX, Duration::from_nanos).max(PRE_STOP_MIN_TIMEOUT);
         match tokio::time::timeout(grace, self.run_hooks(container, "pre_stop", &service.pre_stop)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(container, error = crate::error::chain_of(&error), "a hook failed"),

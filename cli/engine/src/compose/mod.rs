@@ -22,6 +22,8 @@ use crate::docker::container::Summary;
 use crate::engine::Engine;
 use crate::error::Result;
 
+pub use self::request::ContainerInstance;
+#[allow(deprecated)]
 pub use self::request::Which;
 pub use self::stop::Down;
 pub use self::up::{Recreate, Up};
@@ -48,7 +50,7 @@ const VERSION: &str = "com.docker.compose.version";
 
 /// A progress event for a project's object, in Compose's wording.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct News {
+pub struct ProgressEvent {
     /// `Network`, `Volume` or `Container`.
     pub kind: &'static str,
     /// Its name.
@@ -57,17 +59,21 @@ pub struct News {
     pub state: &'static str,
 }
 
-impl fmt::Display for News {
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `ProgressEvent`")]
+pub type News = ProgressEvent;
+
+impl fmt::Display for ProgressEvent {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{} {}  {}", self.kind, self.name, self.state)
     }
 }
 
 /// A callback for progress events.
-pub type Tell<'a> = &'a (dyn Fn(News) + Send + Sync);
+pub type Tell<'a> = &'a (dyn Fn(ProgressEvent) + Send + Sync);
 
-fn tell(tell: Tell<'_>, kind: &'static str, name: &str, state: &'static str) {
-    tell(News { kind, name: name.to_owned(), state });
+fn report_progress(tell: Tell<'_>, kind: &'static str, name: &str, state: &'static str) {
+    tell(ProgressEvent { kind, name: name.to_owned(), state });
 }
 
 /// A container of a project.
@@ -126,23 +132,29 @@ impl Engine {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`], with the line.
     pub fn one_off_container(&self, project: &Project, service: &str, has_ports: bool) -> Result<CreateContainer> {
-        request::check(project, service, &mut Vec::new())?;
-        let present = present(&self.project_members(&project.name)?);
-        request::container(project, service, Which::OneOff { has_ports }, &present)
+        request::validate_service(project, service, &mut Vec::new())?;
+        let present = containers_by_service(&self.project_members(&project.name)?);
+        request::to_create_container(project, service, ContainerInstance::OneOff { has_ports }, &present)
     }
 }
 
 /// What a service's image is called.
+pub fn service_image_name(project: &Project, service: &str) -> String {
+    project.services.get(service).map(|found| shared::image_name(&project.name, service, found)).unwrap_or_default()
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `service_image_name`")]
 pub fn image_of(project: &Project, service: &str) -> String {
-    project.services.get(service).map(|found| shared::image(&project.name, service, found)).unwrap_or_default()
+    service_image_name(project, service)
 }
 
 /// Containers by their services, for those that refer to them.
-fn present(members: &[Member]) -> request::Present {
-    let mut present = request::Present::new();
+fn containers_by_service(members: &[Member]) -> request::ContainersByService {
+    let mut present = request::ContainersByService::new();
     for member in members.iter().filter(|member| !member.is_one_off) {
         let (id, name) = (member.container.id.clone(), member.name().to_owned());
-        present.entry(member.service.clone()).or_default().push(request::Referred { id, name });
+        present.entry(member.service.clone()).or_default().push(request::ContainerRef { id, name });
     }
     present
 }

@@ -4,10 +4,10 @@ use skep_cluster::model::PREDEFINED_NETWORKS;
 use skep_compose::Project;
 use skep_compose::model::{Service, Volume};
 
-use super::shared::{labelled, network, refused};
-use super::{NETWORK, PROJECT, Tell, VERSION, VOLUME, drift, tell};
+use super::shared::{invalid_project, to_network_request, with_labels};
+use super::{NETWORK, PROJECT, Tell, VERSION, VOLUME, drift, report_progress};
 use crate::ErrorKind;
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::docker::volume::CreateRequest;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -18,28 +18,32 @@ impl Engine {
     ///
     /// # Errors
     /// They cannot be read.
-    pub(super) fn check_needs(&self, project: &Project) -> Result<Vec<String>> {
+    pub(super) fn project_drift_warnings(&self, project: &Project) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
         for (key, asked) in project.networks.iter().filter(|(_, asked)| !asked.external) {
             if !project.services.values().any(|service| service.networks.contains_key(key)) {
                 continue;
             }
-            let present = self.begin_network_inspection(&asked.name).or_else(absent)?;
+            let present = self.inspect_network_blocking(&asked.name).or_else(none_if_not_found)?;
             // A name may be the beginning of another one's id.
             if let Some(present) = present.filter(|present| present.name == asked.name) {
                 let remedy = "remove it by `skep compose down`, or give it another name";
-                warnings.extend(drift::network(&network(asked, asked.labels.clone(), "bridge"), &present, remedy));
+                warnings.extend(drift::network_drift_warning(
+                    &to_network_request(asked, asked.labels.clone(), "bridge"),
+                    &present,
+                    remedy,
+                ));
             }
         }
         for (key, asked) in project.volumes.iter().filter(|(_, asked)| !asked.external) {
             if !project.services.values().any(|service| has_volume(service, key)) {
                 continue;
             }
-            if let Some(present) = self.inspect_volume(&asked.name).map(Some).or_else(absent)? {
+            if let Some(present) = self.inspect_volume(&asked.name).map(Some).or_else(none_if_not_found)? {
                 let name = &asked.name;
                 let remedy =
                     format!("remove it with all that it holds by `skep volume rm {name}`, or give it another name");
-                warnings.extend(drift::volume(&volume(asked, []), &present, &remedy));
+                warnings.extend(drift::volume_drift_warning(&volume_create_request(asked, []), &present, &remedy));
             }
         }
         Ok(warnings)
@@ -49,7 +53,12 @@ impl Engine {
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`] for a missing external resource, [`ErrorKind::BadArgument`] for an invalid one.
-    pub(super) async fn make_needs(&self, project: &Project, services: &[&str], news: Tell<'_>) -> Result<()> {
+    pub(super) async fn ensure_project_resources(
+        &self,
+        project: &Project,
+        services: &[&str],
+        news: Tell<'_>,
+    ) -> Result<()> {
         let used: Vec<_> = services.iter().filter_map(|key| project.services.get(*key)).collect();
         let listed = self.list_networks(&ListNetworks::default()).await?;
         for (key, asked) in &project.networks {
@@ -59,30 +68,32 @@ impl Engine {
             }
             if asked.external && !PREDEFINED_NETWORKS.contains(&asked.name.as_str()) {
                 let words = format!("network {} declared as external, but could not be found", asked.name);
-                return Err(Error::not_found(project.refused(&["networks", key], words).to_string()));
+                return Err(Error::not_found(project.key_error(&["networks", key], words).to_string()));
             }
             let own = [(PROJECT, project.name.as_str()), (NETWORK, key.as_str()), (VERSION, crate::VERSION)];
-            let request = network(asked, labelled(&asked.labels, own), "bridge");
-            self.create_network(&request).await.map_err(|error| located(project, &["networks", key], error))?;
-            tell(news, "Network", &asked.name, "Created");
+            let request = to_network_request(asked, with_labels(&asked.labels, own), "bridge");
+            self.create_network(&request)
+                .await
+                .map_err(|error| with_source_position(project, &["networks", key], error))?;
+            report_progress(news, "Network", &asked.name, "Created");
         }
         for (key, asked) in &project.volumes {
             if !used.iter().any(|service| has_volume(service, key)) {
                 continue;
             }
             let own = [(PROJECT, project.name.as_str()), (VOLUME, key.as_str()), (VERSION, crate::VERSION)];
-            let request = volume(asked, own);
+            let request = volume_create_request(asked, own);
             let (engine, is_external) = (self.clone(), asked.external);
-            let made = aside(move || engine.make_volume(&request, is_external)).await;
-            if made.map_err(|error| located(project, &["volumes", key], error))? {
-                tell(news, "Volume", &asked.name, "Created");
+            let made = run_blocking(move || engine.ensure_project_volume(&request, is_external)).await;
+            if made.map_err(|error| with_source_position(project, &["volumes", key], error))? {
+                report_progress(news, "Volume", &asked.name, "Created");
             }
         }
         Ok(())
     }
 
     /// Creates the volume if it is missing. Returns whether it was created.
-    fn make_volume(&self, request: &CreateRequest, is_external: bool) -> Result<bool> {
+    fn ensure_project_volume(&self, request: &CreateRequest, is_external: bool) -> Result<bool> {
         let name = request.name.as_deref().unwrap_or_default();
         match self.inspect_volume(name) {
             Ok(_) => Ok(false),
@@ -94,7 +105,7 @@ impl Engine {
 }
 
 /// Maps a not-found error to `None`.
-fn absent<T>(error: Error) -> Result<Option<T>> {
+fn none_if_not_found<T>(error: Error) -> Result<Option<T>> {
     if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) }
 }
 
@@ -103,18 +114,18 @@ fn has_volume(service: &Service, key: &str) -> bool {
 }
 
 /// A volume that the project makes, with labels of ours.
-fn volume<const N: usize>(asked: &Volume, own: [(&str, &str); N]) -> CreateRequest {
+fn volume_create_request<const N: usize>(asked: &Volume, own: [(&str, &str); N]) -> CreateRequest {
     CreateRequest {
         name: Some(asked.name.clone()),
         driver: asked.driver.clone(),
         driver_opts: Some(asked.driver_opts.clone()),
-        labels: Some(labelled(&asked.labels, own)),
+        labels: Some(with_labels(&asked.labels, own)),
         ..CreateRequest::default()
     }
 }
 
 /// Adds the source position of the key at `path` to an error.
-fn located(project: &Project, path: &[&str], error: Error) -> Error {
-    let place = refused(project.refused(path, "cannot be created"));
+fn with_source_position(project: &Project, path: &[&str], error: Error) -> Error {
+    let place = invalid_project(project.key_error(path, "cannot be created"));
     error.because(place.to_string())
 }

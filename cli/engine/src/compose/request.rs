@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use skep_compose::model::{Attachment, BlockRate, Condition, Port, Service};
 use skep_compose::{Project, Warning};
 
-use super::shared::{self, device_requests, devices, health, labelled, limits, mount as to_mount, refused, variables};
+use super::shared::{
+    self, device_requests, devices, invalid_project, limits, to_docker_mount as to_mount, to_env_list,
+    to_health_config, with_labels,
+};
 use super::{CONFIG_FILES, CONTAINER_NUMBER, DEPENDS_ON, ONE_OFF, PROJECT, SERVICE, VERSION, WORKING_DIRECTORY};
 use crate::containers::CreateContainer;
 use crate::convert::container::networks::INTERFACE_OPTION;
@@ -18,7 +21,7 @@ use crate::docker::{Empty, Named};
 use crate::error::Result;
 
 /// Unsupported keys, with the reason or an alternative.
-const REFUSED: &[(&str, &str)] = &[
+const UNSUPPORTED_KEYS: &[(&str, &str)] = &[
     ("credential_spec", "it is for containers of Windows"),
     ("pre_start", "define it as a separate service and make this one depend on it"),
     ("provider", "nothing but containers can be a service"),
@@ -26,7 +29,7 @@ const REFUSED: &[(&str, &str)] = &[
 ];
 
 /// The `deploy` keys that have no effect on a single host.
-const OF_SWARMS: &[&[&str]] = &[
+const SWARM_ONLY_DEPLOY_KEYS: &[&[&str]] = &[
     &["endpoint_mode"],
     &["labels"],
     &["placement"],
@@ -39,7 +42,7 @@ const OF_SWARMS: &[&[&str]] = &[
 ];
 
 /// Keys of a secret or config that have no effect when it is only a file in a container.
-const OF_KEPT: &[(&str, &str)] = &[
+const SWARM_ONLY_SECRET_KEYS: &[(&str, &str)] = &[
     ("driver", "the content comes from its file or variable"),
     ("driver_opts", "the content comes from its file or variable"),
     ("labels", "on one host, no object is stored that could have labels"),
@@ -48,18 +51,18 @@ const OF_KEPT: &[(&str, &str)] = &[
 ];
 
 /// The containers that there are, by their services.
-pub(super) type Present = BTreeMap<String, Vec<Referred>>;
+pub(super) type ContainersByService = BTreeMap<String, Vec<ContainerRef>>;
 
 /// A container to which others may refer.
 #[derive(Debug, Clone)]
-pub(super) struct Referred {
+pub(super) struct ContainerRef {
     pub(super) id: String,
     pub(super) name: String,
 }
 
 /// Which container of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Which {
+pub enum ContainerInstance {
     /// One of those that `up` makes, from 1.
     Number(u64),
     /// One that `run` makes for a single command.
@@ -69,25 +72,29 @@ pub enum Which {
     },
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `ContainerInstance`")]
+pub type Which = ContainerInstance;
+
 /// Rejects, or warns about, keys that are not supported on a single host.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the line.
-pub(super) fn check(project: &Project, key: &str, warnings: &mut Vec<Warning>) -> Result<()> {
+pub(super) fn validate_service(project: &Project, key: &str, warnings: &mut Vec<Warning>) -> Result<()> {
     let is_said = |field: &str| project.place(&["services", key, field]).is_some();
-    if let Some((field, words)) = REFUSED.iter().find(|(field, _)| is_said(field)) {
-        return Err(refused(project.refused(&["services", key, field], words)));
+    if let Some((field, words)) = UNSUPPORTED_KEYS.iter().find(|(field, _)| is_said(field)) {
+        return Err(invalid_project(project.key_error(&["services", key, field], words)));
     }
     let Some(service) = project.services.get(key) else { return Ok(()) };
-    shared::check(project, key, service, warnings)?;
-    check_left_out(project, key, service, warnings);
-    check_of_swarms(project, key, service, warnings);
+    shared::validate_common_keys(project, key, service, warnings)?;
+    warn_ignored_keys(project, key, service, warnings);
+    warn_swarm_only_keys(project, key, service, warnings);
     Ok(())
 }
 
 /// Warns about `deploy` keys that apply only in a swarm.
-fn check_of_swarms(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
-    for fields in OF_SWARMS {
+fn warn_swarm_only_keys(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
+    for fields in SWARM_ONLY_DEPLOY_KEYS {
         let path = [&["services", key, "deploy"][..], *fields].concat();
         if project.place(&path).is_some() {
             warnings.push(project.warning(&path, "only in a swarm: see `skep stack deploy`"));
@@ -105,7 +112,7 @@ fn check_of_swarms(project: &Project, key: &str, service: &Service, warnings: &m
 }
 
 /// Warns about keys that are ignored.
-fn check_left_out(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
+fn warn_ignored_keys(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
     for (field, is_said) in [("cpu_count", service.cpu_count.is_some()), ("cpu_percent", service.cpu_percent.is_some())]
     {
         if is_said {
@@ -122,7 +129,7 @@ fn check_left_out(project: &Project, key: &str, service: &Service, warnings: &mu
     {
         for file in files {
             let Some(blob) = blobs.get(&file.source) else { continue };
-            for (field, words) in OF_KEPT {
+            for (field, words) in SWARM_ONLY_SECRET_KEYS {
                 let path = [section, file.source.as_str(), *field];
                 if project.place(&path).is_some() {
                     warnings.push(project.warning(&path, format!("only in a swarm: {words}")));
@@ -141,22 +148,27 @@ fn check_left_out(project: &Project, key: &str, service: &Service, warnings: &mu
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the line, for what refers to a container that is not there.
-pub(super) fn container(project: &Project, key: &str, which: Which, present: &Present) -> Result<CreateContainer> {
+pub(super) fn to_create_container(
+    project: &Project,
+    key: &str,
+    which: ContainerInstance,
+    present: &ContainersByService,
+) -> Result<CreateContainer> {
     let service = project.services.get(key).cloned().unwrap_or_default();
     let name = match (which, &service.container_name) {
-        (Which::Number(1), Some(name)) => Some(name.clone()),
-        (Which::Number(_), Some(_)) => {
+        (ContainerInstance::Number(1), Some(name)) => Some(name.clone()),
+        (ContainerInstance::Number(_), Some(_)) => {
             let words = "only one container can have the name: leave it out to have several";
-            return Err(refused(project.refused(&["services", key, "container_name"], words)));
+            return Err(invalid_project(project.key_error(&["services", key, "container_name"], words)));
         }
-        (Which::Number(number), None) => Some(format!("{}-{key}-{number}", project.name)),
-        (Which::OneOff { .. }, _) => None,
+        (ContainerInstance::Number(number), None) => Some(format!("{}-{key}-{number}", project.name)),
+        (ContainerInstance::OneOff { .. }, _) => None,
     };
-    let linker = Linker { project, key, present };
+    let linker = ServiceResolver { project, key, present };
     let (network_mode, endpoints) = networks(&linker, &service, which)?;
     let ports = match which {
         // Those of a service are taken already.
-        Which::OneOff { has_ports: false } => &[][..],
+        ContainerInstance::OneOff { has_ports: false } => &[][..],
         _ => &service.ports[..],
     };
     let mut exposed = Named::default();
@@ -171,16 +183,16 @@ pub(super) fn container(project: &Project, key: &str, which: Which, present: &Pr
             exposed_ports: Some(exposed),
             tty: service.tty.unwrap_or_default(),
             open_stdin: service.stdin_open.unwrap_or_default(),
-            env: Some(variables(&service.environment)),
+            env: Some(to_env_list(&service.environment)),
             cmd: service.command.clone(),
-            image: shared::image(&project.name, key, &service),
+            image: shared::image_name(&project.name, key, &service),
             working_dir: service.working_dir.clone().unwrap_or_default(),
             entrypoint: service.entrypoint.clone(),
             mac_address: service.mac_address.clone(),
             labels: Some(labels(project, key, &service, which)),
             stop_signal: service.stop_signal.clone(),
             stop_timeout: service.stop_grace_period.map(|time| time.0.div_euclid(1_000_000_000)),
-            healthcheck: service.healthcheck.as_ref().map(health),
+            healthcheck: service.healthcheck.as_ref().map(to_health_config),
             ..Config::default()
         },
         host_config: Some(host_config(&linker, &service, network_mode, ports)?),
@@ -190,7 +202,7 @@ pub(super) fn container(project: &Project, key: &str, which: Which, present: &Pr
     Ok(CreateContainer { name, platform: service.platform.clone(), body, ..CreateContainer::default() })
 }
 
-fn labels(project: &Project, key: &str, service: &Service, which: Which) -> BTreeMap<String, String> {
+fn labels(project: &Project, key: &str, service: &Service, which: ContainerInstance) -> BTreeMap<String, String> {
     let word = |condition| match condition {
         Condition::Started => "service_started",
         Condition::Healthy => "service_healthy",
@@ -202,8 +214,8 @@ fn labels(project: &Project, key: &str, service: &Service, which: Which) -> BTre
     let files: Vec<String> = project.files.iter().map(|file| file.display().to_string()).collect();
     let files = files.join(",");
     let (number, is_one_off) = match which {
-        Which::Number(number) => (number.to_string(), "False"),
-        Which::OneOff { .. } => ("1".to_owned(), "True"),
+        ContainerInstance::Number(number) => (number.to_string(), "False"),
+        ContainerInstance::OneOff { .. } => ("1".to_owned(), "True"),
     };
     let more = [
         (PROJECT, project.name.as_str()),
@@ -215,32 +227,32 @@ fn labels(project: &Project, key: &str, service: &Service, which: Which) -> BTre
         (CONFIG_FILES, files.as_str()),
         (VERSION, crate::VERSION),
     ];
-    labelled(&service.labels, more)
+    with_labels(&service.labels, more)
 }
 
 /// Finds the containers that others refer to by their services.
-struct Linker<'a> {
+struct ServiceResolver<'a> {
     project: &'a Project,
     key: &'a str,
-    present: &'a Present,
+    present: &'a ContainersByService,
 }
 
-impl Linker<'_> {
+impl ServiceResolver<'_> {
     /// The ID of a service's first container. An ID is used so that containers that share its resources are recreated
     /// with it.
-    fn first(&self, field: &str, service: &str) -> Result<&str> {
+    fn first_container_id(&self, field: &str, service: &str) -> Result<&str> {
         let found = self.present.get(service).and_then(|containers| containers.first());
         found.map(|container| container.id.as_str()).ok_or_else(|| {
             let words = format!("service {service} has no container to refer to");
-            refused(self.project.refused(&["services", self.key, field], words))
+            invalid_project(self.project.key_error(&["services", self.key, field], words))
         })
     }
 
     /// Translates `service:NAME` to Docker's `container:ID`.
-    fn mode(&self, field: &str, mode: &Option<String>) -> Result<String> {
+    fn resolve_namespace_mode(&self, field: &str, mode: &Option<String>) -> Result<String> {
         match mode.as_deref() {
             Some(mode) => match mode.strip_prefix("service:") {
-                Some(service) => Ok(format!("container:{}", self.first(field, service)?)),
+                Some(service) => Ok(format!("container:{}", self.first_container_id(field, service)?)),
                 None => Ok(mode.to_owned()),
             },
             None => Ok(String::new()),
@@ -252,7 +264,7 @@ impl Linker<'_> {
             Some(container) => Ok(container.to_owned()),
             None => {
                 let (service, mode) = text.split_once(':').unwrap_or((text, "rw"));
-                Ok(format!("{}:{mode}", self.first("volumes_from", service)?))
+                Ok(format!("{}:{mode}", self.first_container_id("volumes_from", service)?))
             }
         };
         service.volumes_from.iter().map(from).collect()
@@ -270,9 +282,13 @@ impl Linker<'_> {
 }
 
 /// The network mode, which is the first network, and the endpoint settings for each network.
-fn networks(linker: &Linker<'_>, service: &Service, which: Which) -> Result<(String, Named<EndpointSettings>)> {
+fn networks(
+    linker: &ServiceResolver<'_>,
+    service: &Service,
+    which: ContainerInstance,
+) -> Result<(String, Named<EndpointSettings>)> {
     if service.network_mode.is_some() {
-        return Ok((linker.mode("network_mode", &service.network_mode)?, Named::default()));
+        return Ok((linker.resolve_namespace_mode("network_mode", &service.network_mode)?, Named::default()));
     }
     let mut attached: Vec<(&str, Attachment)> = Vec::new();
     for (key, attachment) in &service.networks {
@@ -284,7 +300,7 @@ fn networks(linker: &Linker<'_>, service: &Service, which: Which) -> Result<(Str
     let links = linker.links(service);
     let endpoint = |(name, asked): &(&str, Attachment)| {
         let mut aliases = asked.aliases.clone();
-        if matches!(which, Which::Number(_)) {
+        if matches!(which, ContainerInstance::Number(_)) {
             aliases.push(linker.key.to_owned());
         }
         let mut options = asked.driver_opts.clone();
@@ -308,7 +324,12 @@ fn networks(linker: &Linker<'_>, service: &Service, which: Which) -> Result<(Str
     Ok((mode, attached.iter().map(endpoint).collect()))
 }
 
-fn host_config(linker: &Linker<'_>, service: &Service, network_mode: String, ports: &[Port]) -> Result<HostConfig> {
+fn host_config(
+    linker: &ServiceResolver<'_>,
+    service: &Service,
+    network_mode: String,
+    ports: &[Port],
+) -> Result<HostConfig> {
     let mut bindings: Named<Option<Vec<PortBinding>>> = Named::default();
     for port in ports {
         let binding = PortBinding {
@@ -338,9 +359,9 @@ fn host_config(linker: &Linker<'_>, service: &Service, network_mode: String, por
         dns_search: Some(Some(service.dns_search.clone())),
         extra_hosts: Some(Some(service.extra_hosts.iter().map(|host| host.replacen('=', ":", 1)).collect())),
         group_add: Some(Some(service.group_add.clone())),
-        ipc_mode: linker.mode("ipc", &service.ipc)?,
+        ipc_mode: linker.resolve_namespace_mode("ipc", &service.ipc)?,
         oom_score_adj: service.oom_score_adj,
-        pid_mode: linker.mode("pid", &service.pid)?,
+        pid_mode: linker.resolve_namespace_mode("pid", &service.pid)?,
         privileged: service.privileged.unwrap_or_default(),
         readonly_rootfs: service.read_only.unwrap_or_default(),
         security_opt: Some(Some(service.security_opt.clone())),
@@ -390,7 +411,7 @@ fn mounts(project: &Project, service: &Service) -> (Vec<String>, Vec<Mount>) {
                 mounts.push(Mount {
                     kind: "bind".to_owned(),
                     source,
-                    target: target(file, directory),
+                    target: file_mount_target(file, directory),
                     read_only: Some(true),
                     bind_options: Some(BindOptions::default()),
                     ..Mount::default()
@@ -402,7 +423,7 @@ fn mounts(project: &Project, service: &Service) -> (Vec<String>, Vec<Mount>) {
 }
 
 /// Where a secret or a config is found.
-pub(super) fn target(file: &skep_compose::model::FileMount, directory: &str) -> String {
+pub(super) fn file_mount_target(file: &skep_compose::model::FileMount, directory: &str) -> String {
     match file.target.as_deref() {
         Some(target) if target.starts_with('/') => target.to_owned(),
         target => format!("{directory}{}", target.unwrap_or(&file.source)),
@@ -494,18 +515,21 @@ mod tests {
     use super::*;
     use crate::compose::fixture::project;
 
-    fn asked(keys: &str, which: Which) -> Result<(Option<String>, Value)> {
+    fn asked(keys: &str, which: ContainerInstance) -> Result<(Option<String>, Value)> {
         let text =
             format!("services:\n  db: {{image: db}}\n  web:\n    image: nginx\n    {}\n", keys.replace('\n', "\n    "));
-        let present =
-            Present::from([("db".to_owned(), vec![Referred { id: "1d".to_owned(), name: "app-db-1".to_owned() }])]);
-        let made = container(&project(&text), "web", which, &present)?;
+        let present = ContainersByService::from([(
+            "db".to_owned(),
+            vec![ContainerRef { id: "1d".to_owned(), name: "app-db-1".to_owned() }],
+        )]);
+        let made = to_create_container(&project(&text), "web", which, &present)?;
         Ok((made.name, serde_json::to_value(made.body).unwrap()))
     }
 
     #[test]
     fn a_container_is_called_labelled_and_connected_as_composes() {
-        let (name, body) = asked("depends_on: [db]\nports: [\"127.0.0.1:8080:80\"]", Which::Number(2)).unwrap();
+        let (name, body) =
+            asked("depends_on: [db]\nports: [\"127.0.0.1:8080:80\"]", ContainerInstance::Number(2)).unwrap();
         assert_eq!(name.as_deref(), Some("app-web-2"));
         let labels = &body["Labels"];
         let known = ["project", "project.config_files", "service", "container-number", "oneoff", "depends_on"]
@@ -515,15 +539,15 @@ mod tests {
         assert_eq!(body["NetworkingConfig"]["EndpointsConfig"]["app_default"]["Aliases"], json!(["web"]));
         let binding = json!([{"HostIp": "127.0.0.1", "HostPort": "8080"}]);
         assert_eq!(body["HostConfig"]["PortBindings"]["80/tcp"], binding);
-        let (name, body) = asked("ports: [\"80:80\"]", Which::OneOff { has_ports: false }).unwrap();
+        let (name, body) = asked("ports: [\"80:80\"]", ContainerInstance::OneOff { has_ports: false }).unwrap();
         assert_eq!((name, &body["HostConfig"]["PortBindings"]), (None, &json!({})), "its service has them");
-        let (_, body) = asked("ports: [\"80:80\"]", Which::OneOff { has_ports: true }).unwrap();
+        let (_, body) = asked("ports: [\"80:80\"]", ContainerInstance::OneOff { has_ports: true }).unwrap();
         assert_eq!(body["HostConfig"]["PortBindings"]["80/tcp"][0]["HostPort"], "80");
     }
 
     #[test]
     fn an_interface_is_called_as_the_file_has_it() {
-        let (_, body) = asked("networks: {default: {interface_name: lan}}", Which::Number(1)).unwrap();
+        let (_, body) = asked("networks: {default: {interface_name: lan}}", ContainerInstance::Number(1)).unwrap();
         let endpoint = &body["NetworkingConfig"]["EndpointsConfig"]["app_default"];
         assert_eq!(endpoint["DriverOpts"], json!({"com.docker.network.endpoint.ifname": "lan"}));
     }
@@ -534,7 +558,7 @@ mod tests {
                     cpu_percent: 5\n    deploy: {restart_policy: {delay: 5s}}\n    secrets: [{source: s, mode: 0400}]\nsecrets:\n  s:\n    file: ./s\n    \
                     template_driver: golang\n";
         let mut warnings = Vec::new();
-        check(&project(text), "web", &mut warnings).unwrap();
+        validate_service(&project(text), "web", &mut warnings).unwrap();
         let warnings: Vec<String> = warnings.iter().map(ToString::to_string).collect();
         for expected in [
             "/p/compose.yaml:4: services.web.cpu_percent: ",
@@ -551,7 +575,7 @@ mod tests {
             ("provider", "{type: model}"),
         ] {
             let text = format!("services:\n  web:\n    image: a\n    {field}: {value}\n");
-            let error = check(&project(&text), "web", &mut Vec::new()).unwrap_err().to_string();
+            let error = validate_service(&project(&text), "web", &mut Vec::new()).unwrap_err().to_string();
             assert!(error.starts_with(&format!("/p/compose.yaml:4: services.web.{field}: ")), "{error}");
         }
     }
@@ -560,7 +584,7 @@ mod tests {
     fn what_a_service_says_reaches_its_container() {
         let keys = "init: true\ncap_add: [NET_ADMIN]\nsysctls: {net.core.somaxconn: 5}\nulimits: {nofile: 5}\n\
                     devices: [\"/dev/fuse:/dev/f:r\"]\ngpus: all";
-        let (_, body) = asked(keys, Which::Number(1)).unwrap();
+        let (_, body) = asked(keys, ContainerInstance::Number(1)).unwrap();
         let host = &body["HostConfig"];
         let lists = [&host["CapAdd"], &host["Ulimits"], &host["DeviceRequests"][0]["Capabilities"]];
         assert_eq!(
@@ -575,7 +599,9 @@ mod tests {
     fn networks_have_their_order_and_addresses() {
         let text = "services:\n  web:\n    image: a\n    networks: {a: {priority: 1}, b: {priority: 2, ipv4_address: 10.0.0.5}}\n\
                     networks: {a: {}, b: {external: true}}\n";
-        let made = container(&project(text), "web", Which::Number(1), &Present::new()).unwrap();
+        let made =
+            to_create_container(&project(text), "web", ContainerInstance::Number(1), &ContainersByService::new())
+                .unwrap();
         let body = serde_json::to_value(made.body).unwrap();
         assert_eq!(body["HostConfig"]["NetworkMode"], "b");
         let endpoints = &body["NetworkingConfig"]["EndpointsConfig"];
@@ -585,7 +611,8 @@ mod tests {
 
     #[test]
     fn what_selinux_is_to_call_files_is_said_beside_the_rest() {
-        let (_, body) = asked("volumes: [\"/a:/b:Z,ro,rslave\"]\ncpu_rt_runtime: 400ms", Which::Number(1)).unwrap();
+        let (_, body) =
+            asked("volumes: [\"/a:/b:Z,ro,rslave\"]\ncpu_rt_runtime: 400ms", ContainerInstance::Number(1)).unwrap();
         assert_eq!(body["HostConfig"]["Binds"], json!(["/a:/b:Z,ro,rslave"]));
         assert_eq!(body["HostConfig"]["CpuRealtimeRuntime"], 400_000);
     }
@@ -593,12 +620,12 @@ mod tests {
     #[test]
     fn others_are_found_by_their_services() {
         let keys = "links: [\"db:mysql\"]\nvolumes_from: [\"db:ro\"]\npid: service:db";
-        let (_, body) = asked(keys, Which::Number(1)).unwrap();
+        let (_, body) = asked(keys, ContainerInstance::Number(1)).unwrap();
         let host = &body["HostConfig"];
         assert_eq!((&host["VolumesFrom"], &host["PidMode"]), (&json!(["1d:ro"]), &json!("container:1d")));
         let links = &body["NetworkingConfig"]["EndpointsConfig"]["app_default"]["Links"];
         assert_eq!(*links, json!(["app-db-1:mysql"]));
-        let error = asked("container_name: mine", Which::Number(2)).unwrap_err().to_string();
+        let error = asked("container_name: mine", ContainerInstance::Number(2)).unwrap_err().to_string();
         assert!(error.starts_with("/p/compose.yaml:5: services.web.container_name"), "{error}");
     }
 }

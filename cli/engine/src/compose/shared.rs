@@ -15,17 +15,22 @@ use crate::error::{Error, Result};
 use crate::mount::Kind;
 
 /// Permissions of a secret's or a config's file where nothing is said.
-pub(crate) const FILE_MODE: u32 = 0o444;
+pub(crate) const DEFAULT_FILE_MODE: u32 = 0o444;
 
 /// Rejects, or warns about, keys that are supported neither on a single host nor in a swarm.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the line.
-pub(crate) fn check(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) -> Result<()> {
+pub(crate) fn validate_common_keys(
+    project: &Project,
+    key: &str,
+    service: &Service,
+    warnings: &mut Vec<Warning>,
+) -> Result<()> {
     for mount in &service.volumes {
         if mount.r#type.parse::<Kind>().is_err() {
             let words = format!("no mount is of type {:?}: it is bind, volume, tmpfs or image", mount.r#type);
-            return Err(refused(project.refused(&["services", key, "volumes"], words)));
+            return Err(invalid_project(project.key_error(&["services", key, "volumes"], words)));
         }
         let is_named = mount.source.as_ref().is_some_and(|source| project.volumes.contains_key(source));
         if is_named && mount.volume.as_ref().is_some_and(|volume| !volume.labels.is_empty()) {
@@ -38,7 +43,7 @@ pub(crate) fn check(project: &Project, key: &str, service: &Service, warnings: &
             format!("the app_protocol of {} is ignored: ports are not handled by application protocol", port.target);
         warnings.push(project.warning(&["services", key, "ports"], words));
     }
-    warnings.extend(overruled(project, key, service));
+    warnings.extend(overridden_key_warnings(project, key, service));
     let Some(policy) = service.restart.as_deref() else { return Ok(()) };
     let (word, count) = policy.split_once(':').unwrap_or((policy, ""));
     let is_known = match word {
@@ -48,13 +53,13 @@ pub(crate) fn check(project: &Project, key: &str, service: &Service, warnings: &
     };
     if !is_known {
         let words = format!("unknown policy {policy:?}: it is no, always, on-failure[:TIMES] or unless-stopped");
-        return Err(refused(project.refused(&["services", key, "restart"], words)));
+        return Err(invalid_project(project.key_error(&["services", key, "restart"], words)));
     }
     Ok(())
 }
 
 /// Warns about settings that are given under two keys with different values.
-fn overruled(project: &Project, key: &str, service: &Service) -> Vec<Warning> {
+fn overridden_key_warnings(project: &Project, key: &str, service: &Service) -> Vec<Warning> {
     fn differ<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
         one.zip(other).is_some_and(|(one, other)| one != other)
     }
@@ -76,24 +81,24 @@ fn overruled(project: &Project, key: &str, service: &Service) -> Vec<Warning> {
 }
 
 /// A service's image name: its `image`, or `PROJECT-SERVICE` if it is only built.
-pub(crate) fn image(project: &str, key: &str, service: &Service) -> String {
+pub(crate) fn image_name(project: &str, key: &str, service: &Service) -> String {
     service.image.clone().unwrap_or_else(|| format!("{project}-{key}"))
 }
 
 /// `own` with the labels in `more` added.
-pub(crate) fn labelled<const N: usize>(own: &Texts, more: [(&str, &str); N]) -> Texts {
+pub(crate) fn with_labels<const N: usize>(own: &Texts, more: [(&str, &str); N]) -> Texts {
     let more = more.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned()));
     own.clone().into_iter().chain(more).collect()
 }
 
 /// `NAME=VALUE`; what has no value anywhere is not set.
-pub(crate) fn variables(variables: &Variables) -> Vec<String> {
+pub(crate) fn to_env_list(variables: &Variables) -> Vec<String> {
     let set = variables.iter().filter_map(|(name, value)| Some((name, value.as_ref()?)));
     set.map(|(name, value)| format!("{name}={value}")).collect()
 }
 
 /// The check of a service's health; an empty one is the image's.
-pub(crate) fn health(check: &HealthCheck) -> HealthConfig {
+pub(crate) fn to_health_config(check: &HealthCheck) -> HealthConfig {
     if check.disable {
         return HealthConfig { test: Some(vec!["NONE".to_owned()]), ..HealthConfig::default() };
     }
@@ -154,7 +159,7 @@ pub(crate) fn host_line(text: &str) -> String {
 }
 
 /// Converts a mount. A volume gets its engine name, and the project's options in case it must be created.
-pub(crate) fn mount(project: &Project, mount: &Mount, label: (&str, &str)) -> docker::Mount {
+pub(crate) fn to_docker_mount(project: &Project, mount: &Mount, label: (&str, &str)) -> docker::Mount {
     let source = mount.source.clone().unwrap_or_default();
     let base = docker::Mount {
         kind: mount.r#type.clone(),
@@ -180,12 +185,12 @@ pub(crate) fn mount(project: &Project, mount: &Mount, label: (&str, &str)) -> do
         }
         "volume" => {
             let (volume, asked) = (project.volumes.get(&source), mount.volume.clone().unwrap_or_default());
-            let labels = volume.filter(|volume| !volume.external).map(|volume| labelled(&volume.labels, [label]));
+            let labels = volume.filter(|volume| !volume.external).map(|volume| with_labels(&volume.labels, [label]));
             let options = VolumeOptions {
                 no_copy: asked.nocopy.then_some(true),
                 labels: labels.or_else(|| Some(asked.labels).filter(|labels| !labels.is_empty())),
                 subpath: asked.subpath,
-                driver_config: volume.and_then(driver),
+                driver_config: volume.and_then(volume_driver),
                 ..VolumeOptions::default()
             };
             let source = volume.map_or(source, |volume| volume.name.clone());
@@ -204,14 +209,14 @@ pub(crate) fn mount(project: &Project, mount: &Mount, label: (&str, &str)) -> do
     }
 }
 
-fn driver(volume: &skep_compose::model::Volume) -> Option<docker::Driver> {
+fn volume_driver(volume: &skep_compose::model::Volume) -> Option<docker::Driver> {
     let options = Some(volume.driver_opts.clone()).filter(|options| !options.is_empty());
     let is_asked = !volume.external && (volume.driver.is_some() || options.is_some());
     is_asked.then(|| docker::Driver { name: volume.driver.clone(), options })
 }
 
 /// A network that the project makes.
-pub(crate) fn network(network: &Network, labels: Texts, usual_driver: &str) -> CreateRequest {
+pub(crate) fn to_network_request(network: &Network, labels: Texts, usual_driver: &str) -> CreateRequest {
     let pool = |pool: &skep_compose::model::Pool| IpamConfig {
         subnet: pool.subnet.clone(),
         gateway: pool.gateway.clone(),
@@ -240,11 +245,11 @@ pub(crate) fn network(network: &Network, labels: Texts, usual_driver: &str) -> C
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] if one has no source; a file cannot be read.
-pub(crate) fn contents(project: &Project, kind: &str) -> Result<BTreeMap<String, Data>> {
+pub(crate) fn read_blob_contents(project: &Project, kind: &str) -> Result<BTreeMap<String, Data>> {
     let blobs = if kind == "secrets" { &project.secrets } else { &project.configs };
     let mut contents = BTreeMap::new();
     for (key, blob) in blobs {
-        let data = match project.source(kind, key, blob).map_err(refused)? {
+        let data = match project.source(kind, key, blob).map_err(invalid_project)? {
             Source::External => continue,
             Source::Text(text) => text.into_bytes(),
             Source::File(path) => fs::read(&path).map_err(Error::file("read", &path))?,
@@ -255,6 +260,6 @@ pub(crate) fn contents(project: &Project, kind: &str) -> Result<BTreeMap<String,
 }
 
 /// Converts a Compose error to a bad argument.
-pub(crate) fn refused(error: skep_compose::Error) -> Error {
+pub(crate) fn invalid_project(error: skep_compose::Error) -> Error {
     Error::bad_argument(error.to_string())
 }

@@ -5,9 +5,9 @@ use futures::future::try_join_all;
 use skep_compose::Project;
 use skep_runtime::StopOptions;
 
-use super::{INHERITED, Member, PROJECT, Tell, tell};
+use super::{INHERITED, Member, PROJECT, Tell, report_progress};
 use crate::ErrorKind;
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::containers::RemoveContainer;
 use crate::engine::Engine;
 use crate::error::Result;
@@ -34,7 +34,7 @@ impl Engine {
     /// # Errors
     /// Something cannot be removed. The rest is left, and a retry continues from there.
     pub async fn compose_down(&self, project: &Project, how: &Down, news: Tell<'_>) -> Result<()> {
-        let members = self.members(project).await?;
+        let members = self.load_project_members(project).await?;
         let is_own = |member: &&Member| {
             let is_known = project.services.contains_key(&member.service);
             is_known || how.remove_orphans || project.inactive.contains_key(&member.service) || member.is_one_off
@@ -49,7 +49,7 @@ impl Engine {
         let is_external = |name: &str| project.networks.values().any(|asked| asked.external && asked.name == name);
         for network in self.list_networks(&networks).await?.networks {
             if !is_external(&network.name) {
-                tell_removed(self.remove_network(&network.id).await, "Network", &network.name, news)?;
+                report_removal(self.remove_network(&network.id).await, "Network", &network.name, news)?;
             }
         }
         self.remove_images(&how.images, news).await?;
@@ -60,9 +60,9 @@ impl Engine {
     }
 
     /// The containers of a project.
-    pub(super) async fn members(&self, project: &Project) -> Result<Vec<Member>> {
+    pub(super) async fn load_project_members(&self, project: &Project) -> Result<Vec<Member>> {
         let (engine, name) = (self.clone(), project.name.clone());
-        aside(move || engine.project_members(&name)).await
+        run_blocking(move || engine.project_members(&name)).await
     }
 
     /// Stops containers in reverse dependency order, those of one service concurrently.
@@ -76,7 +76,7 @@ impl Engine {
         timeout: Option<i64>,
         news: Tell<'_>,
     ) -> Result<()> {
-        for group in grouped(project, members).into_iter().rev() {
+        for group in group_by_service(project, members).into_iter().rev() {
             let running = group.into_iter().filter(|member| member.container.state != "exited");
             try_join_all(running.map(|member| self.stop_member(project, member, timeout, news))).await?;
         }
@@ -91,14 +91,14 @@ impl Engine {
         news: Tell<'_>,
     ) -> Result<()> {
         if member.is_running() {
-            self.run_last_hooks(&member.container.id, project.services.get(&member.service), timeout).await;
+            self.run_pre_stop_hooks(&member.container.id, project.services.get(&member.service), timeout).await;
         }
         let (engine, id) = (self.clone(), member.container.id.clone());
         let options = StopOptions { signal: None, timeout };
-        match aside(move || engine.stop_container(&id, &options)).await {
+        match run_blocking(move || engine.stop_container(&id, &options)).await {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => {
-                tell(news, "Container", member.name(), "Stopped");
+                report_progress(news, "Container", member.name(), "Stopped");
                 Ok(())
             }
         }
@@ -111,8 +111,8 @@ impl Engine {
     pub async fn kill_members(&self, members: &[&Member], signal: &str, news: Tell<'_>) -> Result<()> {
         let kill = members.iter().map(async |member| {
             let (engine, id, signal) = (self.clone(), member.container.id.clone(), signal.to_owned());
-            match aside(move || engine.kill_container(&id, &signal)).await {
-                Ok(()) => tell(news, "Container", member.name(), "Killed"),
+            match run_blocking(move || engine.kill_container(&id, &signal)).await {
+                Ok(()) => report_progress(news, "Container", member.name(), "Killed"),
                 // It has ended by itself.
                 Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Conflict) => {}
                 Err(error) => return Err(error),
@@ -144,11 +144,11 @@ impl Engine {
             inherited.into_iter().flat_map(|names| names.split(',')).filter(is_own).map(str::to_owned).collect();
         match self.remove_container(&member.container.id, how).await {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            _ => tell(news, "Container", member.name(), "Removed"),
+            _ => report_progress(news, "Container", member.name(), "Removed"),
         }
         for name in nameless {
             let engine = self.clone();
-            match aside(move || engine.remove_volume(&name, true)).await {
+            match run_blocking(move || engine.remove_volume(&name, true)).await {
                 Err(error) if !matches!(error.kind(), ErrorKind::InUse | ErrorKind::Conflict) => return Err(error),
                 _ => {}
             }
@@ -160,10 +160,10 @@ impl Engine {
         for image in images {
             let (engine, name) = (self.clone(), image.clone());
             let remove = move || engine.remove_image(&name, false, &PlatformChoice::default()).map(drop);
-            match aside(remove).await {
+            match run_blocking(remove).await {
                 // Two services may have had the same one.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
-                removed => tell_removed(removed, "Image", image, news)?,
+                removed => report_removal(removed, "Image", image, news)?,
             }
         }
         Ok(())
@@ -173,29 +173,29 @@ impl Engine {
         let mut filters = Filters::default();
         filters.add("label", format!("{PROJECT}={}", project.name));
         let engine = self.clone();
-        let listed = aside(move || engine.list_volumes(&filters)).await?;
+        let listed = run_blocking(move || engine.list_volumes(&filters)).await?;
         let is_external = |name: &str| project.volumes.values().any(|asked| asked.external && asked.name == name);
         for volume in listed.volumes.iter().filter(|volume| !is_external(&volume.name)) {
             let (engine, name) = (self.clone(), volume.name.clone());
-            let removed = aside(move || engine.remove_volume(&name, true)).await;
-            tell_removed(removed, "Volume", &volume.name, news)?;
+            let removed = run_blocking(move || engine.remove_volume(&name, true)).await;
+            report_removal(removed, "Volume", &volume.name, news)?;
         }
         Ok(())
     }
 }
 
 /// A resource that is still in use is kept, and does not stop the removal of the rest.
-fn tell_removed(removed: Result<()>, kind: &'static str, name: &str, news: Tell<'_>) -> Result<()> {
+fn report_removal(removed: Result<()>, kind: &'static str, name: &str, news: Tell<'_>) -> Result<()> {
     let state = match removed {
         Err(error) if matches!(error.kind(), ErrorKind::InUse | ErrorKind::Conflict) => "Resource is still in use",
         removed => removed.map(|()| "Removed")?,
     };
-    tell(news, kind, name, state);
+    report_progress(news, kind, name, state);
     Ok(())
 }
 
 /// Groups containers by service, dependencies first. Containers of unknown services come last.
-pub(super) fn grouped<'a>(project: &Project, members: &[&'a Member]) -> Vec<Vec<&'a Member>> {
+pub(super) fn group_by_service<'a>(project: &Project, members: &[&'a Member]) -> Vec<Vec<&'a Member>> {
     let known = project.ordered();
     let chosen = |is_meant: &dyn Fn(&str) -> bool| -> Vec<&'a Member> {
         members.iter().copied().filter(|member| is_meant(&member.service)).collect()

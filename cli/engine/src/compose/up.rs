@@ -12,15 +12,16 @@ use skep_image::Digest;
 use skep_runtime::Owner;
 use skep_runtime::config::{ContainerRecord, MountType};
 
-use super::request::{self, Which, target};
-use super::shared::{FILE_MODE, refused, replicas};
-use super::stop::grouped;
+use super::request::{self, ContainerInstance, file_mount_target};
+use super::shared::{DEFAULT_FILE_MODE, invalid_project, replicas};
+use super::stop::group_by_service;
 use super::{
-    CONFIG_FILES, CONFIG_HASH, DEPENDS_ON, INHERITED, Member, Tell, VERSION, WORKING_DIRECTORY, present, tell,
+    CONFIG_FILES, CONFIG_HASH, DEPENDS_ON, INHERITED, Member, Tell, VERSION, WORKING_DIRECTORY, containers_by_service,
+    report_progress,
 };
-use crate::blocking::{aside, look};
+use crate::blocking::{blocking_read, run_blocking};
 use crate::containers::{CreateContainer, RemoveContainer};
-use crate::convert::container::mounts::bind;
+use crate::convert::container::mounts::parse_bind;
 use crate::docker::Named;
 use crate::docker::container::State;
 use crate::docker::create::CreateResponse;
@@ -31,10 +32,10 @@ use crate::images::PlatformChoice;
 use crate::streams::WaitCondition;
 
 /// Removal options for a container that may be replaced.
-const LEAVING_VOLUMES: RemoveContainer = RemoveContainer { force: true, volumes: false };
+const REMOVE_KEEPING_VOLUMES: RemoveContainer = RemoveContainer { force: true, volumes: false };
 
 /// How often it is looked how a container is.
-const LOOK: Duration = Duration::from_millis(100);
+const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Which containers are recreated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -70,7 +71,7 @@ pub struct Up {
 }
 
 /// A file that a container is given before it starts.
-struct Inline {
+struct InlineFile {
     path: String,
     text: String,
     mode: u32,
@@ -84,8 +85,8 @@ impl Engine {
     /// [`crate::ErrorKind::BadArgument`] for what cannot be, with its line; what is there already cannot be read.
     pub fn check_project(&self, project: &Project) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
-        project.services.keys().try_for_each(|key| request::check(project, key, &mut warnings))?;
-        Ok(warnings.iter().map(Warning::to_string).chain(self.check_needs(project)?).collect())
+        project.services.keys().try_for_each(|key| request::validate_service(project, key, &mut warnings))?;
+        Ok(warnings.iter().map(Warning::to_string).chain(self.project_drift_warnings(project)?).collect())
     }
 
     /// Reconciles a project with its files, using local images. Returns the containers of the selected services.
@@ -94,20 +95,20 @@ impl Engine {
     /// [`crate::ErrorKind::BadArgument`] and [`crate::ErrorKind::NotFound`] for what cannot be; a container does not start, or one
     /// on which another depends fails. What was made stays.
     pub async fn compose_up(&self, project: &Project, how: &Up, news: Tell<'_>) -> Result<Vec<Member>> {
-        let services = project.selected(&how.services, !how.is_alone).map_err(refused)?;
-        self.make_needs(project, &services, news).await?;
+        let services = project.selected(&how.services, !how.is_alone).map_err(invalid_project)?;
+        self.ensure_project_resources(project, &services, news).await?;
         if how.remove_orphans {
-            let members = self.members(project).await?;
+            let members = self.load_project_members(project).await?;
             let is_orphan = |member: &&Member| {
                 let is_known =
                     [&project.services, &project.inactive].iter().any(|all| all.contains_key(&member.service));
                 !is_known && !member.is_one_off
             };
             let orphans: Vec<&Member> = members.iter().filter(is_orphan).collect();
-            self.replace_members(project, &orphans, how.timeout, news).await?;
+            self.stop_and_remove_members(project, &orphans, how.timeout, news).await?;
         }
         for key in &services {
-            let is_renewed = self.converge(project, key, how, news).await?;
+            let is_renewed = self.reconcile_compose_service(project, key, how, news).await?;
             if is_renewed && !how.is_only_made {
                 self.stop_dependents(project, key, &services, how.timeout, news).await?;
             }
@@ -117,7 +118,7 @@ impl Engine {
                 self.await_service(project, key, Condition::Started).await?;
             }
         }
-        let members = self.members(project).await?.into_iter();
+        let members = self.load_project_members(project).await?.into_iter();
         Ok(members.filter(|member| services.contains(&member.service.as_str()) && !member.is_one_off).collect())
     }
 
@@ -133,7 +134,7 @@ impl Engine {
         is_alone: bool,
         news: Tell<'_>,
     ) -> Result<()> {
-        self.make_needs(project, &[service], news).await?;
+        self.ensure_project_resources(project, &[service], news).await?;
         let needed = project.services.get(service).map(|found| found.depends_on.clone()).unwrap_or_default();
         if !is_alone && !needed.is_empty() {
             let services = needed.keys().cloned().collect();
@@ -156,13 +157,13 @@ impl Engine {
         service: &str,
         request: CreateContainer,
     ) -> Result<CreateResponse> {
-        self.create_with(request, &inline(project, service)?).await
+        self.create_with_inline_files(request, &inline_files(project, service)?).await
     }
 
     /// Makes a container with files in it.
-    async fn create_with(&self, request: CreateContainer, files: &[Inline]) -> Result<CreateResponse> {
+    async fn create_with_inline_files(&self, request: CreateContainer, files: &[InlineFile]) -> Result<CreateResponse> {
         let made = self.create_container(request).await?;
-        if let Err(error) = self.fill(&made.id, files).await {
+        if let Err(error) = self.copy_inline_files(&made.id, files).await {
             // The next run would take the container as complete. Keep its volumes, which may be inherited.
             let how = RemoveContainer { force: true, volumes: false };
             if let Err(failure) = self.remove_container(&made.id, how).await {
@@ -177,11 +178,13 @@ impl Engine {
         Ok(made)
     }
 
-    async fn fill(&self, container: &str, files: &[Inline]) -> Result<()> {
+    async fn copy_inline_files(&self, container: &str, files: &[InlineFile]) -> Result<()> {
         for file in files {
-            let (engine, id, archive) = (self.clone(), container.to_owned(), archive(file)?);
-            aside(move || engine.copy_into_container(&id, "/", Owner::OfArchive, false, &mut archive.as_slice()))
-                .await?;
+            let (engine, id, archive) = (self.clone(), container.to_owned(), to_tar_archive(file)?);
+            run_blocking(move || {
+                engine.copy_into_container(&id, "/", Owner::OfArchive, false, &mut archive.as_slice())
+            })
+            .await?;
         }
         Ok(())
     }
@@ -195,7 +198,7 @@ impl Engine {
         timeout: Option<i64>,
         news: Tell<'_>,
     ) -> Result<()> {
-        let members = self.members(project).await?;
+        let members = self.load_project_members(project).await?;
         let is_meant = |member: &&Member| {
             let service = project.services.get(&member.service).filter(|_| services.contains(&member.service.as_str()));
             member.is_running() && !member.is_one_off && service.is_some_and(|service| restarts_with(service, key))
@@ -204,7 +207,7 @@ impl Engine {
     }
 
     /// Brings a service to the requested number of up-to-date containers. Returns whether any was recreated.
-    async fn converge(&self, project: &Project, key: &str, how: &Up, news: Tell<'_>) -> Result<bool> {
+    async fn reconcile_compose_service(&self, project: &Project, key: &str, how: &Up, news: Tell<'_>) -> Result<bool> {
         let Some(service) = project.services.get(key) else { return Ok(false) };
         if !how.is_only_made && !how.is_alone {
             for (other, dependency) in &service.depends_on {
@@ -214,17 +217,22 @@ impl Engine {
             }
         }
         let count = how.scale.get(key).copied().unwrap_or_else(|| replicas(service));
-        let members = self.without_surplus(project, key, count, how.timeout, news).await?;
+        let members = self.remove_surplus_members(project, key, count, how.timeout, news).await?;
         let (mut started, mut is_renewed) = (Vec::new(), false);
         for number in 1..=count {
-            let mut request = request::container(project, key, Which::Number(number), &present(&members))?;
-            let files = inline(project, key)?;
+            let mut request = request::to_create_container(
+                project,
+                key,
+                ContainerInstance::Number(number),
+                &containers_by_service(&members),
+            )?;
+            let files = inline_files(project, key)?;
             let hash = self.config_hash(&request, &files).await?;
             request.body.config.labels.get_or_insert_default().insert(CONFIG_HASH.to_owned(), hash.clone());
             let is_present = |member: &&Member| member.service == key && !member.is_one_off && member.number == number;
             let present = members.iter().find(is_present);
             let name = match present {
-                Some(member) if is_kept(member, &hash, how.recreate) => {
+                Some(member) if is_up_to_date(member, &hash, how.recreate) => {
                     if member.is_running() {
                         continue;
                     }
@@ -232,7 +240,7 @@ impl Engine {
                 }
                 member => {
                     is_renewed |= member.is_some();
-                    self.make_member(project, request, &files, member, how.timeout, news).await?
+                    self.create_or_recreate_member(project, request, &files, member, how.timeout, news).await?
                 }
             };
             started.push(name);
@@ -245,7 +253,7 @@ impl Engine {
     }
 
     /// Removes the containers of a service that are too many. Returns those of the project that are left, each with its own name.
-    async fn without_surplus(
+    async fn remove_surplus_members(
         &self,
         project: &Project,
         key: &str,
@@ -253,56 +261,56 @@ impl Engine {
         timeout: Option<i64>,
         news: Tell<'_>,
     ) -> Result<Vec<Member>> {
-        let members = self.members(project).await?;
+        let members = self.load_project_members(project).await?;
         let own: Vec<&Member> = members.iter().filter(|member| member.service == key && !member.is_one_off).collect();
         let is_surplus = |member: &&Member| !(1..=count).contains(&member.number) || is_replaced(member, &own);
         let (surplus, wanted): (Vec<&Member>, Vec<&Member>) = own.iter().copied().partition(is_surplus);
-        self.replace_members(project, &surplus, timeout, news).await?;
+        self.stop_and_remove_members(project, &surplus, timeout, news).await?;
         for member in wanted {
             // An earlier `up` renamed this container and was killed before creating its replacement.
-            if let Some(name) = name_before(member) {
+            if let Some(name) = original_name(member) {
                 let (engine, id, name) = (self.clone(), member.container.id.clone(), name.to_owned());
-                aside(move || engine.rename_container(&id, &name)).await?;
+                run_blocking(move || engine.rename_container(&id, &name)).await?;
             }
         }
-        self.members(project).await
+        self.load_project_members(project).await
     }
 
     /// Creates a container, replacing `old` if given. Anonymous volumes are carried over.
-    async fn make_member(
+    async fn create_or_recreate_member(
         &self,
         project: &Project,
         request: CreateContainer,
-        files: &[Inline],
+        files: &[InlineFile],
         old: Option<&Member>,
         timeout: Option<i64>,
         news: Tell<'_>,
     ) -> Result<String> {
         let (engine, asked) = (self.clone(), request.clone());
-        aside(move || engine.check_container(&asked)).await?;
+        run_blocking(move || engine.check_container(&asked)).await?;
         let name = request.name.clone().unwrap_or_default();
         if let Some(old) = old {
             let (engine, id) = (self.clone(), old.container.id.clone());
-            let request = aside(move || engine.with_volumes_of(&id, request)).await?;
+            let request = run_blocking(move || engine.with_inherited_volumes(&id, request)).await?;
             // Ports and addresses are free only then.
             self.stop_members(project, &[old], timeout, news).await?;
-            self.create_instead(project, old, request, files, news).await?;
-            tell(news, "Container", &name, "Recreated");
+            self.create_replacement(project, old, request, files, news).await?;
+            report_progress(news, "Container", &name, "Recreated");
         } else {
-            self.create_with(request, files).await?;
-            tell(news, "Container", &name, "Created");
+            self.create_with_inline_files(request, files).await?;
+            report_progress(news, "Container", &name, "Created");
         }
         Ok(name)
     }
 
     /// Adds the old container's anonymous volumes to the request, where the new one would get such volumes.
-    fn with_volumes_of(&self, old: &str, mut request: CreateContainer) -> Result<CreateContainer> {
+    fn with_inherited_volumes(&self, old: &str, mut request: CreateContainer) -> Result<CreateContainer> {
         let before = self.inspect_container(old, false)?.mounts;
         let image = self.runtime()?.images().resolve(&request.body.config.image)?;
         let host = request.body.host_config.get_or_insert_default();
         let mut covered: Vec<String> = host.tmpfs.iter().flat_map(|tmpfs| tmpfs.names()).map(str::to_owned).collect();
         for text in host.binds.iter().flatten().flatten() {
-            covered.push(bind(text).map_err(Error::bad_argument)?.target);
+            covered.push(parse_bind(text).map_err(Error::bad_argument)?.target);
         }
         for text in host.volumes_from.iter().flatten().flatten() {
             let other = text.split_once(':').map_or(text.as_str(), |(other, _)| other);
@@ -312,9 +320,9 @@ impl Engine {
         for volume in before.iter().filter(|mount| mount.kind == "volume" && names::is_id(&mount.name)) {
             let is_there = |places: &[String]| places.iter().any(|place| same_place(place, &volume.destination));
             let is_of_image = is_there(&image.config.volumes) && !is_there(&covered);
-            inherit(mounts, &volume.name, &volume.destination, is_of_image);
+            inherit_volume(mounts, &volume.name, &volume.destination, is_of_image);
         }
-        let mut own = made_for(&self.runtime()?.record(old)?.0);
+        let mut own = anonymous_volumes(&self.runtime()?.record(old)?.0);
         own.retain(|name| mounts.iter().any(|mount| mount.source == *name));
         if !own.is_empty() {
             request.body.config.labels.get_or_insert_default().insert(INHERITED.to_owned(), own.join(","));
@@ -323,26 +331,26 @@ impl Engine {
     }
 
     /// Creates the replacement for a stopped container. On failure, the old one is restored.
-    async fn create_instead(
+    async fn create_replacement(
         &self,
         project: &Project,
         old: &Member,
         request: CreateContainer,
-        files: &[Inline],
+        files: &[InlineFile],
         news: Tell<'_>,
     ) -> Result<()> {
         let (engine, id) = (self.clone(), old.container.id.clone());
-        if asks_fixed_address(&request) && !aside(move || engine.leases(&id)).await?.is_empty() {
+        if requests_static_address(&request) && !run_blocking(move || engine.leases(&id)).await?.is_empty() {
             // An overlay leases the address to one container at a time, until that container is removed.
-            self.remove_member(project, old, LEAVING_VOLUMES, news).await?;
-            return self.create_with(request, files).await.map(drop);
+            self.remove_member(project, old, REMOVE_KEEPING_VOLUMES, news).await?;
+            return self.create_with_inline_files(request, files).await.map(drop);
         }
         let (engine, id) = (self.clone(), old.container.id.clone());
         // The temporary name includes the new container's name, which marks this one as being replaced.
         let name = format!("{}_{}", names::short_id(&id), request.name.as_deref().unwrap_or(old.name()));
-        aside(move || engine.rename_container(&id, &name)).await?;
-        if let Err(error) = self.create_with(request, files).await {
-            if let Err(failure) = self.restore(old).await {
+        run_blocking(move || engine.rename_container(&id, &name)).await?;
+        if let Err(error) = self.create_with_inline_files(request, files).await {
+            if let Err(failure) = self.restore_replaced_member(old).await {
                 tracing::warn!(
                     container = old.container.id,
                     error = chain_of(&failure),
@@ -351,14 +359,14 @@ impl Engine {
             }
             return Err(error);
         }
-        self.remove_member(project, old, LEAVING_VOLUMES, news).await
+        self.remove_member(project, old, REMOVE_KEEPING_VOLUMES, news).await
     }
 
     /// Gives a container its name back, and has it run if it did.
-    async fn restore(&self, member: &Member) -> Result<()> {
+    async fn restore_replaced_member(&self, member: &Member) -> Result<()> {
         let (engine, id, name) = (self.clone(), member.container.id.clone(), member.name().to_owned());
         let was_running = member.is_running();
-        aside(move || {
+        run_blocking(move || {
             engine.rename_container(&id, &name)?;
             if was_running {
                 engine.start_container(&id)?;
@@ -369,7 +377,7 @@ impl Engine {
     }
 
     /// Stops and removes containers whose volumes are to stay.
-    async fn replace_members(
+    async fn stop_and_remove_members(
         &self,
         project: &Project,
         members: &[&Member],
@@ -378,7 +386,7 @@ impl Engine {
     ) -> Result<()> {
         self.stop_members(project, members, timeout, news).await?;
         for member in members {
-            self.remove_member(project, member, LEAVING_VOLUMES, news).await?;
+            self.remove_member(project, member, REMOVE_KEEPING_VOLUMES, news).await?;
         }
         Ok(())
     }
@@ -388,7 +396,7 @@ impl Engine {
     /// # Errors
     /// A container does not start, or a `post_start` hook fails.
     pub async fn start_members(&self, project: &Project, members: &[&Member], news: Tell<'_>) -> Result<()> {
-        for group in grouped(project, members) {
+        for group in group_by_service(project, members) {
             let start = group.into_iter().map(|member| {
                 let service = project.services.get(&member.service);
                 let hooks = service.map_or(&[][..], |service| service.post_start.as_slice());
@@ -401,13 +409,13 @@ impl Engine {
 
     async fn start_member(&self, name: &str, hooks: &[skep_compose::model::Hook], news: Tell<'_>) -> Result<()> {
         let (engine, started) = (self.clone(), name.to_owned());
-        aside(move || engine.start_container(&started)).await?;
-        tell(news, "Container", name, "Started");
+        run_blocking(move || engine.start_container(&started)).await?;
+        report_progress(news, "Container", name, "Started");
         let done = self.run_hooks(name, "post_start", hooks).await;
         if done.is_err() {
             // Otherwise the next command would assume that the hooks have run.
             let (engine, failed) = (self.clone(), name.to_owned());
-            aside(move || engine.stop_container(&failed, &skep_runtime::StopOptions::default())).await.ok();
+            run_blocking(move || engine.stop_container(&failed, &skep_runtime::StopOptions::default())).await.ok();
         }
         done
     }
@@ -415,7 +423,7 @@ impl Engine {
     /// Waits until every container of a service meets `condition`. [`Condition::Started`] waits for health if there is
     /// a health check.
     async fn await_service(&self, project: &Project, key: &str, condition: Condition) -> Result<()> {
-        let members = self.members(project).await?;
+        let members = self.load_project_members(project).await?;
         let own = members.iter().filter(|member| member.service == key && !member.is_one_off);
         try_join_all(own.map(|member| self.await_member(member, condition))).await?;
         Ok(())
@@ -432,7 +440,7 @@ impl Engine {
         }
         loop {
             let (engine, id) = (self.clone(), member.container.id.clone());
-            let state: State = look(move || Ok(engine.inspect_container(&id, false)?.state)).await?;
+            let state: State = blocking_read(move || Ok(engine.inspect_container(&id, false)?.state)).await?;
             let health = state.health.as_ref().map(|health| health.status.as_str());
             match (health, condition) {
                 (Some("healthy"), _) => return Ok(()),
@@ -444,15 +452,15 @@ impl Engine {
                     return Err(failed("has no healthcheck configured".to_owned()));
                 }
                 (None | Some("none"), _) => return Ok(()),
-                _ => tokio::time::sleep(LOOK).await,
+                _ => tokio::time::sleep(HEALTH_POLL_INTERVAL).await,
             }
         }
     }
 
     /// A hash that changes whenever the container must be recreated, including for a new image under the same name.
-    async fn config_hash(&self, request: &CreateContainer, files: &[Inline]) -> Result<String> {
+    async fn config_hash(&self, request: &CreateContainer, files: &[InlineFile]) -> Result<String> {
         let (engine, name) = (self.clone(), request.body.config.image.clone());
-        let image = look(move || engine.inspect_image(&name, &PlatformChoice::default())).await?;
+        let image = blocking_read(move || engine.inspect_image(&name, &PlatformChoice::default())).await?;
         let contents: Vec<(&str, &str)> = files.iter().map(|file| (file.path.as_str(), file.text.as_str())).collect();
         let mut body = request.body.clone();
         // The skep version, the dependencies and the files' location do not require recreating.
@@ -463,7 +471,7 @@ impl Engine {
     }
 }
 
-fn is_kept(member: &Member, hash: &str, recreate: Recreate) -> bool {
+fn is_up_to_date(member: &Member, hash: &str, recreate: Recreate) -> bool {
     match recreate {
         Recreate::Always => false,
         Recreate::Never => true,
@@ -479,19 +487,19 @@ fn is_replaced(member: &Member, own: &[&Member]) -> bool {
 }
 
 /// The name of a container before it was to be replaced.
-fn name_before(member: &Member) -> Option<&str> {
+fn original_name(member: &Member) -> Option<&str> {
     member.name().strip_prefix(names::short_id(&member.container.id))?.strip_prefix('_')
 }
 
 /// Whether a container is to have an address that its file names.
-fn asks_fixed_address(request: &CreateContainer) -> bool {
+fn requests_static_address(request: &CreateContainer) -> bool {
     let endpoints = request.body.networking_config.iter().flat_map(|asked| &asked.endpoints_config);
     let mut addresses = endpoints.flat_map(Named::iter).filter_map(|(_, endpoint)| endpoint.ipam_config.as_ref());
     addresses.any(|asked| asked.ipv4_address.is_some() || asked.ipv6_address.is_some())
 }
 
 /// The anonymous volumes created for a container or its predecessors. A volume that it mounts by ID is not its own.
-fn made_for(record: &ContainerRecord) -> Vec<String> {
+fn anonymous_volumes(record: &ContainerRecord) -> Vec<String> {
     let own = record.mounts.iter().filter(|point| point.anonymous).filter_map(|point| match &point.kind {
         MountType::Volume { name, .. } => Some(name.as_str()),
         _ => None,
@@ -502,7 +510,7 @@ fn made_for(record: &ContainerRecord) -> Vec<String> {
 
 /// Reuses the previous container's volume for an anonymous mount at `target`, including one that only the image
 /// declares.
-fn inherit(mounts: &mut Vec<Mount>, volume: &str, target: &str, is_of_image: bool) {
+fn inherit_volume(mounts: &mut Vec<Mount>, volume: &str, target: &str, is_of_image: bool) {
     match mounts.iter_mut().find(|mount| same_place(&mount.target, target)) {
         Some(mount) if mount.kind == "volume" && mount.source.is_empty() => volume.clone_into(&mut mount.source),
         None if is_of_image => mounts.push(Mount {
@@ -516,7 +524,7 @@ fn inherit(mounts: &mut Vec<Mount>, volume: &str, target: &str, is_of_image: boo
 }
 
 /// The secrets and configs of a service that are not host files and must be copied in.
-fn inline(project: &Project, key: &str) -> Result<Vec<Inline>> {
+fn inline_files(project: &Project, key: &str) -> Result<Vec<InlineFile>> {
     let Some(service) = project.services.get(key) else { return Ok(Vec::new()) };
     let mut files = Vec::new();
     for (section, asked, blobs, directory) in [
@@ -525,18 +533,18 @@ fn inline(project: &Project, key: &str) -> Result<Vec<Inline>> {
     ] {
         for file in asked {
             let Some(blob) = blobs.get(&file.source) else { continue };
-            match project.source(section, &file.source, blob).map_err(refused)? {
+            match project.source(section, &file.source, blob).map_err(invalid_project)? {
                 Source::File(_) => {}
-                Source::Text(text) => files.push(Inline {
-                    path: target(file, directory),
+                Source::Text(text) => files.push(InlineFile {
+                    path: file_mount_target(file, directory),
                     text,
-                    mode: file.mode.map_or(FILE_MODE, |mode| mode.0),
-                    owner: owner(project, key, section, file)?,
+                    mode: file.mode.map_or(DEFAULT_FILE_MODE, |mode| mode.0),
+                    owner: file_owner(project, key, section, file)?,
                 }),
                 Source::External => {
                     let words = "external secrets and configs exist only in a swarm: specify a file, a variable or, \
                          for a config, its content";
-                    return Err(refused(project.refused(&[section, &file.source, "external"], words)));
+                    return Err(invalid_project(project.key_error(&[section, &file.source, "external"], words)));
                 }
             }
         }
@@ -544,18 +552,20 @@ fn inline(project: &Project, key: &str) -> Result<Vec<Inline>> {
     Ok(files)
 }
 
-fn owner(project: &Project, key: &str, section: &str, file: &FileMount) -> Result<(u64, u64)> {
+fn file_owner(project: &Project, key: &str, section: &str, file: &FileMount) -> Result<(u64, u64)> {
     let number = |text: &Option<String>| match text.as_deref() {
         None | Some("") => Ok(0),
         Some(text) => text.parse::<u64>().map_err(|_| {
-            refused(project.refused(&["services", key, section], format!("{text:?} is not a numeric user or group ID")))
+            invalid_project(
+                project.key_error(&["services", key, section], format!("{text:?} is not a numeric user or group ID")),
+            )
         }),
     };
     Ok((number(&file.uid)?, number(&file.gid)?))
 }
 
 /// The file as an archive for the root of a container.
-fn archive(file: &Inline) -> Result<Vec<u8>> {
+fn to_tar_archive(file: &InlineFile) -> Result<Vec<u8>> {
     let mut header = tar::Header::new_gnu();
     header.set_size(file.text.len() as u64);
     header.set_mode(file.mode);
@@ -572,24 +582,28 @@ fn archive(file: &Inline) -> Result<Vec<u8>> {
 mod tests {
     use super::*;
     use crate::compose::fixture::{Asked, dropped, project};
-    use crate::compose::shared::network;
+    use crate::compose::shared::to_network_request;
     use crate::docker::container::Summary;
 
     /// All that a project says to this machine.
     fn asked(project: &Project) -> Result<Asked> {
-        let referred = |key: &String| (key.clone(), vec![request::Referred { id: key.clone(), name: key.clone() }]);
+        let referred = |key: &String| (key.clone(), vec![request::ContainerRef { id: key.clone(), name: key.clone() }]);
         let present = project.services.keys().map(referred).collect();
         let (mut asked, mut warnings) = (vec![format!("{:?}", project.volumes)], Vec::new());
         for (key, service) in &project.services {
-            request::check(project, key, &mut warnings)?;
-            asked.push(format!("{:?}", request::container(project, key, Which::Number(1), &present)?));
-            let files = inline(project, key)?.into_iter().map(|file| (file.path, file.text, file.mode, file.owner));
+            request::validate_service(project, key, &mut warnings)?;
+            asked.push(format!(
+                "{:?}",
+                request::to_create_container(project, key, ContainerInstance::Number(1), &present)?
+            ));
+            let files =
+                inline_files(project, key)?.into_iter().map(|file| (file.path, file.text, file.mode, file.owner));
             asked.push(format!("{:?}", files.collect::<Vec<_>>()));
             // What is done before there is a container, and once it runs.
             asked.push(format!("{:?} {:?} {}", service.build, service.pull_policy, replicas(service)));
             asked.push(format!("{:?} {:?} {:?}", service.attach, service.post_start, service.pre_stop));
         }
-        let networks = project.networks.values().map(|one| network(one, one.labels.clone(), "bridge"));
+        let networks = project.networks.values().map(|one| to_network_request(one, one.labels.clone(), "bridge"));
         asked.extend(networks.map(|network| format!("{network:?}")));
         Ok((asked.join("\n"), warnings.iter().map(Warning::to_string).collect()))
     }
@@ -610,7 +624,7 @@ mod tests {
         };
         let mut mounts = vec![volume("", "/a"), volume("data", "/b")];
         for (target, is_of_image) in [("/a/", false), ("/b", true), ("/c", false), ("/d", true)] {
-            inherit(&mut mounts, "old", target, is_of_image);
+            inherit_volume(&mut mounts, "old", target, is_of_image);
         }
         assert_eq!(mounts, [volume("old", "/a"), volume("data", "/b"), volume("old", "/d")]);
     }
@@ -633,17 +647,22 @@ mod tests {
             let container = Summary { id: "0a1b".to_owned(), names: vec![format!("/{name}")], ..Summary::default() };
             Member { service: "web".to_owned(), number: 1, is_one_off: false, container }
         };
-        assert_eq!(name_before(&named("0a1b_app-web-1")), Some("app-web-1"));
-        assert_eq!(name_before(&named("app-web-1")), None);
-        assert_eq!(name_before(&named("2c3d_app-web-1")), None, "somebody calls it so");
+        assert_eq!(original_name(&named("0a1b_app-web-1")), Some("app-web-1"));
+        assert_eq!(original_name(&named("app-web-1")), None);
+        assert_eq!(original_name(&named("2c3d_app-web-1")), None, "somebody calls it so");
     }
 
     #[test]
     fn only_an_address_that_is_named_is_in_the_way() {
         let asks = |attachment: &str| {
             let text = format!("services:\n  web:\n    image: a\n    networks: {{default: {attachment}}}\n");
-            let request = request::container(&project(&text), "web", Which::Number(1), &present(&[]));
-            asks_fixed_address(&request.unwrap())
+            let request = request::to_create_container(
+                &project(&text),
+                "web",
+                ContainerInstance::Number(1),
+                &containers_by_service(&[]),
+            );
+            requests_static_address(&request.unwrap())
         };
         assert!(asks("{ipv4_address: 10.0.0.5}"));
         assert!(!asks("{aliases: [other]}"));
@@ -653,15 +672,15 @@ mod tests {
     fn what_is_written_in_the_file_is_given_to_the_container() {
         let text = "services:\n  web:\n    image: a\n    configs: [{source: page, target: /srv/page, mode: 0400, uid: \"7\"}]\n    \
                     secrets: [s]\nconfigs:\n  page: {content: hello}\nsecrets:\n  s: {external: true}\n";
-        let error = inline(&project(text), "web").map(drop).unwrap_err().to_string();
+        let error = inline_files(&project(text), "web").map(drop).unwrap_err().to_string();
         assert!(error.starts_with("/p/compose.yaml:9: secrets.s.external: only a swarm"), "{error}");
-        let files = inline(&project(&text.replace("secrets: [s]\n", "\n")), "web").unwrap();
+        let files = inline_files(&project(&text.replace("secrets: [s]\n", "\n")), "web").unwrap();
         let file = &files[0];
         assert_eq!(
             (file.path.as_str(), file.text.as_str(), file.mode, file.owner),
             ("/srv/page", "hello", 0o400, (7, 0))
         );
-        let packed = archive(file).unwrap();
+        let packed = to_tar_archive(file).unwrap();
         let mut archive = tar::Archive::new(packed.as_slice());
         assert_eq!(archive.entries().unwrap().next().unwrap().unwrap().path().unwrap().to_str(), Some("srv/page"));
     }

@@ -3,19 +3,23 @@
 use skep_runtime::Runtime;
 use skep_runtime::config::{ContainerConfig, NetworkMode};
 
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::containers::leases::{self, Lease};
-use crate::convert::container::networks::endpoint;
+use crate::convert::container::networks::to_endpoint_config;
 use crate::docker::network::{ConnectRequest, DisconnectRequest};
-use crate::docker::refuse_all;
+use crate::docker::reject_unknown_fields;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
 /// What is left to do for a container that joins a network of the swarm.
-pub struct Joining {
+pub struct PendingConnection {
     runtime: Runtime,
     container: ContainerConfig,
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `PendingConnection`")]
+pub type Joining = PendingConnection;
 
 impl Engine {
     /// Connects a container, running or not, to a network. On a swarm overlay it leases an address.
@@ -24,7 +28,7 @@ impl Engine {
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that is connected, or the network cannot be joined.
     pub async fn connect_network(&self, network: &str, request: &ConnectRequest) -> Result<()> {
         let (engine, network, request) = (self.clone(), network.to_owned(), request.clone());
-        match aside(move || engine.begin_connection(&network, &request)).await? {
+        match run_blocking(move || engine.begin_connection(&network, &request)).await? {
             Some(joining) => self.finish_connection(joining).await,
             None => Ok(()),
         }
@@ -35,10 +39,10 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Self::connect_network`].
-    pub fn begin_connection(&self, network: &str, request: &ConnectRequest) -> Result<Option<Joining>> {
-        refuse_all(&request.other)?;
+    pub fn begin_connection(&self, network: &str, request: &ConnectRequest) -> Result<Option<PendingConnection>> {
+        reject_unknown_fields(&request.other)?;
         let runtime = self.runtime()?;
-        let endpoint = endpoint(network, &request.endpoint_config.clone().unwrap_or_default())?;
+        let endpoint = to_endpoint_config(network, &request.endpoint_config.clone().unwrap_or_default())?;
         let (record, _) = runtime.record(&request.container)?;
         let container = ContainerConfig {
             id: Some(record.id.clone()),
@@ -47,8 +51,8 @@ impl Engine {
             endpoints: vec![endpoint.clone()],
             ..ContainerConfig::default()
         };
-        if !self.overlays(&runtime, &container)?.is_empty() {
-            return Ok(Some(Joining { runtime, container }));
+        if !self.swarm_endpoint_indexes(&runtime, &container)?.is_empty() {
+            return Ok(Some(PendingConnection { runtime, container }));
         }
         if !runtime.net().networks().get(&endpoint.network)?.driver.is_joined() {
             return Err(Error::forbidden(format!("container cannot be connected to {network} network")));
@@ -61,11 +65,15 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Self::connect_network`].
-    pub async fn finish_connection(&self, Joining { runtime, mut container }: Joining) -> Result<()> {
-        let leases = self.lease(&runtime, &mut container, &[0]).await?;
+    pub async fn finish_connection(
+        &self,
+        PendingConnection { runtime, mut container }: PendingConnection,
+    ) -> Result<()> {
+        let leases = self.acquire_leases(&runtime, &mut container, &[0]).await?;
         let (id, endpoints) = (container.id.unwrap_or_default(), container.endpoints);
-        let connected =
-            aside(move || endpoints.into_iter().try_for_each(|endpoint| Ok(runtime.connect_network(&id, endpoint)?)));
+        let connected = run_blocking(move || {
+            endpoints.into_iter().try_for_each(|endpoint| Ok(runtime.connect_network(&id, endpoint)?))
+        });
         let connected = connected.await;
         if let Err(error) = &connected
             && error.kind() != crate::ErrorKind::Conflict
@@ -81,7 +89,7 @@ impl Engine {
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that is not connected, unless it is forced.
     pub async fn disconnect_network(&self, network: &str, request: &DisconnectRequest) -> Result<()> {
         let (engine, network, request) = (self.clone(), network.to_owned(), request.clone());
-        let lent = aside(move || engine.begin_disconnection(&network, &request)).await?;
+        let lent = run_blocking(move || engine.begin_disconnection(&network, &request)).await?;
         self.release(&lent).await;
         Ok(())
     }
@@ -98,7 +106,7 @@ impl Engine {
         if network == "none" && record.config.network == NetworkMode::None {
             return Ok(Vec::new());
         }
-        if leases::is_its_services(self, &record, network) {
+        if leases::is_attached_by_service(self, &record, network) {
             return Err(Error::forbidden(format!(
                 "container {} is a task, and would still be sent traffic that it cannot receive: remove network \
                  {network} from its service (service update --network-rm, or --publish-rm for the routing mesh)",
@@ -106,7 +114,7 @@ impl Engine {
             )));
         }
         match runtime.disconnect_network(&record.id, network) {
-            Ok(left) => Ok(leases::of_endpoints(&record, &[left])),
+            Ok(left) => Ok(leases::endpoint_leases(&record, &[left])),
             Err(error) => Err(error.into()),
         }
     }

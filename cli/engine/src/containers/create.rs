@@ -6,7 +6,7 @@ use skep_runtime::config::{MountSpec, MountType};
 
 use super::{leases, requested};
 use crate::ErrorKind;
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::convert::container::{config, validate};
 use crate::docker::create::{CreateRequest, CreateResponse};
 use crate::engine::Engine;
@@ -30,20 +30,28 @@ pub struct CreateContainer {
 }
 
 /// The result of the blocking part of creating a container.
-pub enum Begun {
+pub enum CreateProgress {
     /// It is made.
     Made(CreateResponse),
     /// It first needs an address lease from the swarm: [`Engine::finish_container`].
-    OnOverlays(Box<Unfinished>),
+    OnOverlays(Box<PendingContainer>),
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `CreateProgress`")]
+pub type Begun = CreateProgress;
+
 /// A container that needs an address of the swarm.
-pub struct Unfinished {
+pub struct PendingContainer {
     runtime: Runtime,
-    read: config::Read,
+    read: config::ParsedConfig,
     /// Which of its endpoints are on networks of the swarm.
     overlays: Vec<usize>,
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `PendingContainer`")]
+pub type Unfinished = PendingContainer;
 
 impl Engine {
     /// Validates a request without regard to which images, networks and containers exist.
@@ -51,7 +59,7 @@ impl Engine {
     /// # Errors
     /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
     pub fn check_container(&self, request: &CreateContainer) -> Result<()> {
-        read(&self.runtime()?, request).map(drop)
+        parse_request(&self.runtime()?, request).map(drop)
     }
 
     /// Creates a container from a local image, leasing addresses on swarm overlays.
@@ -62,9 +70,9 @@ impl Engine {
     /// [`ErrorKind::NotSupported`] for what cannot be.
     pub async fn create_container(&self, request: CreateContainer) -> Result<CreateResponse> {
         let engine = self.clone();
-        match aside(move || engine.begin_container(&request)).await? {
-            Begun::Made(made) => Ok(made),
-            Begun::OnOverlays(unfinished) => self.finish_container(*unfinished).await,
+        match run_blocking(move || engine.begin_container(&request)).await? {
+            CreateProgress::Made(made) => Ok(made),
+            CreateProgress::OnOverlays(unfinished) => self.finish_container(*unfinished).await,
         }
     }
 
@@ -73,39 +81,39 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Self::create_container`].
-    pub fn begin_container(&self, request: &CreateContainer) -> Result<Begun> {
+    pub fn begin_container(&self, request: &CreateContainer) -> Result<CreateProgress> {
         let runtime = self.runtime()?;
-        let mut read = read(&runtime, request)?;
+        let mut read = parse_request(&runtime, request)?;
         let image = runtime.images().resolve(&request.body.config.image)?;
         let choice = PlatformChoice::read(request.platform.as_deref())?;
         read.warnings.extend(choice.check(&request.body.config.image, &image)?);
         // Unlike a task, this container would not be recreated elsewhere after a crash, so sync the image to disk.
-        runtime.images().settle_image(&image.id)?;
-        read.warnings.extend(validate::on_host(&runtime, &mut read.config)?);
+        runtime.images().make_image_durable(&image.id)?;
+        read.warnings.extend(validate::validate_on_host(&runtime, &mut read.config)?);
         read.config.request = requested::to_store(&request.body, &image.config);
-        let overlays = match self.overlays(&runtime, &read.config) {
+        let overlays = match self.swarm_endpoint_indexes(&runtime, &read.config) {
             // As in Docker, a network has to exist only when the container starts.
             Err(error) if error.kind() == ErrorKind::NotFound && !request.starts => Vec::new(),
             overlays => overlays?,
         };
         if !overlays.is_empty() {
-            return Ok(Begun::OnOverlays(Box::new(Unfinished { runtime, read, overlays })));
+            return Ok(CreateProgress::OnOverlays(Box::new(PendingContainer { runtime, read, overlays })));
         }
         let created = match request.starts {
             true => runtime.create_for_start(&read.config)?,
             false => runtime.create(&read.config)?,
         };
-        Ok(Begun::Made(CreateResponse { id: created.id, warnings: read.warnings }))
+        Ok(CreateProgress::Made(CreateResponse { id: created.id, warnings: read.warnings }))
     }
 
     /// Leases overlay addresses from the swarm and creates the container.
     ///
     /// # Errors
     /// As [`Self::create_container`].
-    pub async fn finish_container(&self, unfinished: Unfinished) -> Result<CreateResponse> {
-        let Unfinished { runtime, mut read, overlays } = unfinished;
-        let leases = self.lease(&runtime, &mut read.config, &overlays).await?;
-        match aside(move || Ok(runtime.create(&read.config)?)).await {
+    pub async fn finish_container(&self, unfinished: PendingContainer) -> Result<CreateResponse> {
+        let PendingContainer { runtime, mut read, overlays } = unfinished;
+        let leases = self.acquire_leases(&runtime, &mut read.config, &overlays).await?;
+        match run_blocking(move || Ok(runtime.create(&read.config)?)).await {
             Ok(created) => Ok(CreateResponse { id: created.id, warnings: read.warnings }),
             Err(error) => {
                 self.release(&leases).await;
@@ -119,12 +127,12 @@ impl Engine {
     /// # Errors
     /// [`ErrorKind::NotFound`].
     pub fn leases(&self, name_or_id: &str) -> Result<Vec<leases::Lease>> {
-        Ok(leases::of_container(&self.runtime()?.record(name_or_id)?.0))
+        Ok(leases::container_leases(&self.runtime()?.record(name_or_id)?.0))
     }
 }
 
-fn read(runtime: &Runtime, request: &CreateContainer) -> Result<config::Read> {
-    let mut read = config::read(runtime.net(), request.name.as_deref(), &request.body)?;
+fn parse_request(runtime: &Runtime, request: &CreateContainer) -> Result<config::ParsedConfig> {
+    let mut read = config::parse_create_request(runtime.net(), request.name.as_deref(), &request.body)?;
     if request.binds_writable_below {
         read.config.mounts.iter_mut().for_each(leave_writable_below);
     }
@@ -180,7 +188,7 @@ mod tests {
         let runtime = runtime(directory.path());
         let understood = |host: Value| {
             let body = serde_json::from_value(json!({"Image": "a", "HostConfig": host})).unwrap();
-            read(&runtime, &CreateContainer { body, ..CreateContainer::default() }).map(|read| read.config)
+            parse_request(&runtime, &CreateContainer { body, ..CreateContainer::default() }).map(|read| read.config)
         };
         let nothing = understood(json!({})).unwrap();
         let asked: Value = serde_json::from_str(ASKED).unwrap();
@@ -204,7 +212,7 @@ mod tests {
         let below = |binds_writable_below| {
             let body = serde_json::from_str(r#"{"Image":"a","HostConfig":{"Binds":["/h:/x:ro","/h:/y"]}}"#).unwrap();
             let request = CreateContainer { binds_writable_below, body, ..CreateContainer::default() };
-            let mounts = read(&runtime, &request).unwrap().config.mounts;
+            let mounts = parse_request(&runtime, &request).unwrap().config.mounts;
             let is_writable = |mount: &MountSpec| matches!(mount.kind, MountType::Bind { writable_below: true, .. });
             mounts.iter().map(is_writable).collect::<Vec<_>>()
         };

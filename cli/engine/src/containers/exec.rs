@@ -3,7 +3,7 @@
 use skep_runtime::ExecOptions;
 
 use crate::docker::exec::ExecRequest;
-use crate::docker::refuse_all;
+use crate::docker::reject_unknown_fields;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
@@ -14,7 +14,7 @@ impl Engine {
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`],
     /// [`crate::ErrorKind::Conflict`] for a container that does not run.
     pub fn prepare_exec(&self, name_or_id: &str, request: &ExecRequest) -> Result<(String, ExecOptions)> {
-        refuse_all(&request.other)?;
+        reject_unknown_fields(&request.other)?;
         let args = request.cmd.clone().unwrap_or_default();
         if args.is_empty() {
             return Err(Error::bad_argument("No exec command specified"));

@@ -21,7 +21,7 @@ impl Engine {
         Ok(PathStat {
             name: status.name,
             size: status.size,
-            mode: file_mode(status.mode),
+            mode: to_go_file_mode(status.mode),
             mtime: rfc3339(Some(status.modified)),
             link_target: status.leads_to.unwrap_or_default(),
         })
@@ -100,7 +100,7 @@ impl Engine {
 }
 
 /// Converts a Unix mode to Go's `FileMode`, whose type bits differ from the kernel's.
-fn file_mode(mode: u32) -> u32 {
+fn to_go_file_mode(mode: u32) -> u32 {
     const DIRECTORY: u32 = 1 << 31;
     const SYMLINK: u32 = 1 << 27;
     const DEVICE: u32 = 1 << 26;
@@ -127,10 +127,10 @@ mod tests {
 
     #[test]
     fn modes_are_as_go_writes_them() {
-        assert_eq!(file_mode(0o100_644), 0o644);
-        assert_eq!(file_mode(0o041_777), 0x8010_01ff);
-        assert_eq!(file_mode(0o120_777), 0x0800_01ff);
-        assert_eq!(file_mode(0o104_755), 0x0080_01ed);
-        assert_eq!(file_mode(0o020_620), 0x0420_0190);
+        assert_eq!(to_go_file_mode(0o100_644), 0o644);
+        assert_eq!(to_go_file_mode(0o041_777), 0x8010_01ff);
+        assert_eq!(to_go_file_mode(0o120_777), 0x0800_01ff);
+        assert_eq!(to_go_file_mode(0o104_755), 0x0080_01ed);
+        assert_eq!(to_go_file_mode(0o020_620), 0x0420_0190);
     }
 }

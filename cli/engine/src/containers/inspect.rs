@@ -2,7 +2,7 @@
 //! I/O.
 
 use crate::convert::container::or_null;
-use crate::convert::container::set;
+use crate::convert::container::to_go_set;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
@@ -43,24 +43,27 @@ impl Engine {
         }
         let record = &details.record;
         let (size_rw, size_root_fs) = size.then(|| sizes(&runtime, &record.id, &record.image_id)).unzip();
-        Ok(Container { size_rw, size_root_fs, ..container(details, &runtime.volumes()) })
+        Ok(Container { size_rw, size_root_fs, ..to_docker_container(details, &runtime.volumes()) })
     }
 }
 
-fn container(details: ContainerDetails, volumes: &Volumes) -> Container {
+fn to_docker_container(details: ContainerDetails, volumes: &Volumes) -> Container {
     let ContainerDetails { record, state, sandbox, files, cgroup_parent, labels } = details;
     let (process_label, mount_label) = labels.unwrap_or_default();
     let mut words = record.resolved.entrypoint.iter().chain(&record.resolved.cmd).cloned();
-    let log_path =
-        if matches!(record.config.log.driver.as_str(), "" | "json-file") { text(&files.log) } else { String::new() };
+    let log_path = if matches!(record.config.log.driver.as_str(), "" | "json-file") {
+        path_to_string(&files.log)
+    } else {
+        String::new()
+    };
     let derived = Container {
         path: words.next().unwrap_or_default(),
         args: words.collect(),
-        state: state_of(&state),
+        state: to_docker_state(&state),
         image: record.image_id.clone(),
-        resolv_conf_path: text(&files.resolv_conf),
-        hostname_path: text(&files.hostname),
-        hosts_path: text(&files.hosts),
+        resolv_conf_path: path_to_string(&files.resolv_conf),
+        hostname_path: path_to_string(&files.hostname),
+        hosts_path: path_to_string(&files.hosts),
         log_path,
         name: format!("/{}", record.name),
         restart_count: state.restart_count,
@@ -69,7 +72,7 @@ fn container(details: ContainerDetails, volumes: &Volumes) -> Container {
         host_config: host_config(&record, cgroup_parent),
         graph_driver: graph_driver(&files),
         mounts: record.mounts.iter().map(|point| mount_point(point, volumes)).collect(),
-        config: config_of(&record),
+        config: to_docker_config(&record),
         process_label,
         mount_label,
         app_armor_profile: app_armor_profile(&record.config),
@@ -78,10 +81,10 @@ fn container(details: ContainerDetails, volumes: &Volumes) -> Container {
         id: record.id.clone(),
         ..Container::default()
     };
-    requested::show(derived, &record)
+    requested::overlay_requested_settings(derived, &record)
 }
 
-fn text(path: &Path) -> String {
+fn path_to_string(path: &Path) -> String {
     path.display().to_string()
 }
 
@@ -98,7 +101,8 @@ fn app_armor_profile(config: &ContainerConfig) -> String {
 
 fn graph_driver(files: &ContainerFiles) -> Map<String, Value> {
     let data = [("UpperDir", &files.upper), ("WorkDir", &files.work), ("MergedDir", &files.rootfs)];
-    let data: Map<String, Value> = data.into_iter().map(|(name, path)| (name.to_owned(), text(path).into())).collect();
+    let data: Map<String, Value> =
+        data.into_iter().map(|(name, path)| (name.to_owned(), path_to_string(path).into())).collect();
     Map::from_iter([("Name".to_owned(), "overlay2".into()), ("Data".to_owned(), data.into())])
 }
 
@@ -117,13 +121,13 @@ pub(super) fn mount_point(point: &MountPoint, volumes: &Volumes) -> docker::Moun
                 mount.mode.clone_from(relabel);
             }
             "bind".clone_into(&mut mount.kind);
-            mount.source = text(source);
+            mount.source = path_to_string(source);
             mount.propagation = if propagation.is_empty() { "rprivate" } else { propagation }.to_owned();
         }
         MountType::Volume { name, .. } => {
             "volume".clone_into(&mut mount.kind);
             mount.name.clone_from(name);
-            mount.source = text(&volumes.data(name));
+            mount.source = path_to_string(&volumes.data(name));
             "local".clone_into(&mut mount.driver);
         }
         MountType::Image { source, id, .. } => {
@@ -137,7 +141,7 @@ pub(super) fn mount_point(point: &MountPoint, volumes: &Volumes) -> docker::Moun
     mount
 }
 
-fn state_of(state: &ContainerState) -> State {
+fn to_docker_state(state: &ContainerState) -> State {
     let time = |time: Option<Timestamp>| time.map_or_else(|| NEVER.to_owned(), |time| time.to_string());
     State {
         status: state.status.as_str().to_owned(),
@@ -151,7 +155,7 @@ fn state_of(state: &ContainerState) -> State {
         error: state.error.clone(),
         started_at: time(state.started_at),
         finished_at: time(state.finished_at),
-        health: state.health.as_ref().map(|health| health_of(state, health)),
+        health: state.health.as_ref().map(|health| to_docker_health(state, health)),
     }
 }
 
@@ -160,7 +164,7 @@ pub(super) fn health_status(state: &ContainerState, health: &Health) -> &'static
     if state.status.is_active() { health.status.as_str() } else { "unhealthy" }
 }
 
-fn health_of(state: &ContainerState, health: &Health) -> docker::Health {
+fn to_docker_health(state: &ContainerState, health: &Health) -> docker::Health {
     let log = health.log.iter().map(|result| docker::HealthResult {
         start: result.start.to_string(),
         end: result.end.to_string(),
@@ -175,13 +179,14 @@ fn health_of(state: &ContainerState, health: &Health) -> docker::Health {
 }
 
 fn host_mounts(config: &ContainerConfig) -> HostConfig {
-    let shown = if config.labels.contains_key(TASK_LABEL) { mounts::shown_of_task } else { mounts::shown };
+    let shown =
+        if config.labels.contains_key(TASK_LABEL) { mounts::to_task_host_config } else { mounts::to_host_config };
     shown(&config.mounts)
 }
 
-fn config_of(record: &ContainerRecord) -> Config {
+fn to_docker_config(record: &ContainerRecord) -> Config {
     let (config, resolved) = (&record.config, &record.resolved);
-    let volumes = set(&mounts::shown_as_volumes(&record.mounts, &host_mounts(config)));
+    let volumes = to_go_set(&mounts::anonymous_volume_targets(&record.mounts, &host_mounts(config)));
     Config {
         hostname: config.hostname.clone().unwrap_or_else(|| short_id(&record.id).to_owned()),
         domainname: config.domainname.clone().unwrap_or_default(),
@@ -189,7 +194,7 @@ fn config_of(record: &ContainerRecord) -> Config {
         attach_stdin: config.attach_stdin,
         attach_stdout: config.attach_stdout,
         attach_stderr: config.attach_stderr,
-        exposed_ports: Some(set(&resolved.exposed_ports)),
+        exposed_ports: Some(to_go_set(&resolved.exposed_ports)),
         tty: config.tty,
         open_stdin: config.stdin_open,
         stdin_once: config.stdin_once,
@@ -299,7 +304,7 @@ fn resources(config: &ContainerConfig, cgroup_parent: String) -> Resources {
     let limits = &config.limits.cgroup;
     let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let devices = config.devices.iter().map(|device| DeviceMapping {
-        path_on_host: text(&device.source),
+        path_on_host: path_to_string(&device.source),
         path_in_container: device.target.clone(),
         cgroup_permissions: device.permissions.clone(),
     });
@@ -339,7 +344,7 @@ fn resources(config: &ContainerConfig, cgroup_parent: String) -> Resources {
         // A task without a limit shows none, also after one was lifted.
         pids_limit: Some(limits.pids.filter(|limit| *limit > 0 || config.request.is_some()).map(|limit| limit.max(0))),
         ulimits: Some(Some(ulimits.collect())),
-        ..block::shown(&limits.block_devices)
+        ..block::to_docker_resources(&limits.block_devices)
     }
 }
 
@@ -358,7 +363,7 @@ fn network_mode(config: &ContainerConfig) -> String {
 fn network_settings(record: &ContainerRecord, sandbox: Option<&Sandbox>) -> NetworkSettings {
     let mut settings = NetworkSettings::default();
     for name in record.network_names() {
-        settings.networks.insert(name, endpoint());
+        settings.networks.insert(name, default_endpoint_settings());
     }
     for (asked, name) in record.config.endpoints.iter().zip(record.network_names()) {
         if let Some(shown) = settings.networks.get_mut(&name) {
@@ -379,10 +384,10 @@ fn network_settings(record: &ContainerRecord, sandbox: Option<&Sandbox>) -> Netw
     }
     let Some(sandbox) = sandbox else { return settings };
     settings.sandbox_id.clone_from(&record.id);
-    settings.sandbox_key = text(&sandbox.namespace);
+    settings.sandbox_key = path_to_string(&sandbox.namespace);
     settings.ports = ports(record, sandbox);
-    for (name, shown) in legs(&record.id, sandbox) {
-        let known = settings.networks.remove(&name).unwrap_or_else(endpoint);
+    for (name, shown) in endpoints_by_network(&record.id, sandbox) {
+        let known = settings.networks.remove(&name).unwrap_or_else(default_endpoint_settings);
         let shown = EndpointSettings {
             aliases: known.aliases,
             links: known.links,
@@ -406,13 +411,13 @@ fn network_settings(record: &ContainerRecord, sandbox: Option<&Sandbox>) -> Netw
     settings
 }
 
-fn endpoint() -> EndpointSettings {
+fn default_endpoint_settings() -> EndpointSettings {
     EndpointSettings { gw_priority: Some(0), dns_names: Some(None), ..EndpointSettings::default() }
 }
 
 /// A container's endpoints by network name. As in Docker, the gateway bridge is omitted next to overlays: clients treat
 /// every address here as one where the container can be reached.
-pub(super) fn legs(id: &str, sandbox: &Sandbox) -> impl Iterator<Item = (String, EndpointSettings)> {
+pub(super) fn endpoints_by_network(id: &str, sandbox: &Sandbox) -> impl Iterator<Item = (String, EndpointSettings)> {
     let is_alone = sandbox.endpoints.len() == 1;
     sandbox.endpoints.iter().filter(move |leg| is_alone || leg.network_name != skep_net::GATEWAY_BRIDGE).map(|leg| {
         let ipv6 = leg.ipv6.as_ref();
@@ -427,7 +432,7 @@ pub(super) fn legs(id: &str, sandbox: &Sandbox) -> impl Iterator<Item = (String,
             global_ipv6_address: ipv6.map(|ipv6| ipv6.address.addr().to_string()).unwrap_or_default(),
             global_ipv6_prefix_len: ipv6.map_or(0, |ipv6| ipv6.address.prefix_len()),
             dns_names: Some(or_null(&leg.aliases)),
-            ..endpoint()
+            ..default_endpoint_settings()
         };
         (leg.network_name.clone(), shown)
     })

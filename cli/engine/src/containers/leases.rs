@@ -26,14 +26,14 @@ pub(crate) use self::janitor::janitor;
 use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
-use crate::networks::Meant;
+use crate::networks::ResolvedNetwork;
 
 /// How long a network may take to be set up on this node.
-const ARRIVAL_PATIENCE: Duration = Duration::from_secs(30);
+const NETWORK_READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// After this delay, check whether this node supports an encrypted network at all.
-const DOUBT: Duration = Duration::from_secs(1);
+const ENCRYPTION_PROBE_DELAY: Duration = Duration::from_secs(1);
 /// How long the agent has to retry a failure, or to report the outcome of a network that it is setting up.
-const OUTCOME_PATIENCE: Duration = Duration::from_secs(4);
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// One address leased to one container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,7 +47,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`] for one where there is no swarm; this machine's networks cannot be read.
-    pub(crate) fn overlays(&self, runtime: &Runtime, config: &ContainerConfig) -> Result<Vec<usize>> {
+    pub(crate) fn swarm_endpoint_indexes(&self, runtime: &Runtime, config: &ContainerConfig) -> Result<Vec<usize>> {
         let mut overlays = Vec::new();
         if config.network != NetworkMode::Endpoints {
             return Ok(overlays);
@@ -55,7 +55,8 @@ impl Engine {
         for (index, EndpointConfig { network: name, .. }) in config.endpoints.iter().enumerate() {
             match runtime.net().networks().get(name) {
                 Ok(network)
-                    if crate::networks::is_certain(&network, name) && !network.is_swarms || !self.is_in_swarm() => {}
+                    if crate::networks::is_unambiguously_local(&network, name) && !network.is_swarms
+                        || !self.is_in_swarm() => {}
                 Ok(_) => overlays.push(index),
                 Err(skep_net::Error::NetworkNotFound { .. }) if self.is_in_swarm() => overlays.push(index),
                 Err(error) => return Err(error.into()),
@@ -69,7 +70,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`] for an unknown network, or the swarm's error. No lease is kept then.
-    pub(crate) async fn lease(
+    pub(crate) async fn acquire_leases(
         &self,
         runtime: &Runtime,
         config: &mut ContainerConfig,
@@ -81,7 +82,7 @@ impl Engine {
         let mut leases = Vec::new();
         for index in overlays {
             let Some(endpoint) = config.endpoints.get_mut(*index) else { continue };
-            match self.lease_one(runtime, &id, &name, hostname.as_deref(), endpoint).await {
+            match self.acquire_lease(runtime, &id, &name, hostname.as_deref(), endpoint).await {
                 Ok(lease) => leases.extend(lease),
                 Err(error) => {
                     self.release(&leases).await;
@@ -93,7 +94,7 @@ impl Engine {
     }
 
     /// `None` for an endpoint that turns out to be on a network of this machine.
-    async fn lease_one(
+    async fn acquire_lease(
         &self,
         runtime: &Runtime,
         id: &str,
@@ -104,8 +105,8 @@ impl Engine {
         let local = runtime.net().networks().get(&endpoint.network).ok().filter(|network| !network.is_swarms);
         let local = local.map(|network| network.id.to_string());
         if local.is_some() {
-            match self.meant_network(&endpoint.network).await {
-                Ok(Meant::Machines(view)) => {
+            match self.resolve_network(&endpoint.network).await {
+                Ok(ResolvedNetwork::Machines(view)) => {
                     endpoint.network = view.id.to_string();
                     return Ok(None);
                 }
@@ -115,7 +116,7 @@ impl Engine {
             }
         }
         let client = self.agent().await?;
-        let marker = Lease { container: id.to_owned(), network: endpoint.network.clone() }.marker(self);
+        let marker = Lease { container: id.to_owned(), network: endpoint.network.clone() }.marker_path(self);
         std::fs::create_dir_all(marker.parent().unwrap_or(&marker))
             .and_then(|()| std::fs::write(&marker, ""))
             .map_err(Error::file("write", &marker))?;
@@ -145,14 +146,14 @@ impl Engine {
                 });
             }
         };
-        let address = lent_address(&answer);
+        let address = leased_address(&answer);
         let network = answer.network.unwrap_or_default();
         let NetworkSpec { annotations, config_from, driver_options, .. } = network.spec.unwrap_or_default();
         let network_name = annotations.unwrap_or_default().name;
         let lease = Lease { container: id.to_owned(), network: network.id.clone() };
         // Written, not renamed: another command may hold the same lease and have renamed it already.
-        std::fs::write(lease.marker(self), "").map_err(Error::file("write", &lease.marker(self)))?;
-        if marker != lease.marker(self) {
+        std::fs::write(lease.marker_path(self), "").map_err(Error::file("write", &lease.marker_path(self)))?;
+        if marker != lease.marker_path(self) {
             std::fs::remove_file(&marker).ok();
         }
         endpoint.network = network.id;
@@ -161,17 +162,19 @@ impl Engine {
         endpoint.address_is_assigned = endpoint.overlay && endpoint.address.is_none();
         let sealed = (is_encrypted(&driver_options) == Ok(true)).then_some(network_name.as_str());
         let arrived = match endpoint.overlay {
-            true => arrival(runtime.net(), id, &endpoint.network, *endpoint.address.insert(address?), sealed).await,
-            false => own_arrival(runtime.net(), &endpoint.network, &config_from).await,
+            true => {
+                wait_for_overlay(runtime.net(), id, &endpoint.network, *endpoint.address.insert(address?), sealed).await
+            }
+            false => wait_for_node_local_network(runtime.net(), &endpoint.network, &config_from).await,
         };
         if let Err(error) = arrived {
-            self.give_back(&[lease]).await.ok();
+            self.try_release_leases(&[lease]).await.ok();
             return Err(error.because(format!("network {network_name} could not be set up on this node")));
         }
         Ok(Some(lease))
     }
 
-    async fn give_back(&self, leases: &[Lease]) -> Result<()> {
+    async fn try_release_leases(&self, leases: &[Lease]) -> Result<()> {
         let client = self.agent().await?;
         for lease in leases {
             let request =
@@ -181,7 +184,7 @@ impl Engine {
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => return Err(error.into()),
             }
-            std::fs::remove_file(lease.marker(self)).ok();
+            std::fs::remove_file(lease.marker_path(self)).ok();
         }
         Ok(())
     }
@@ -191,7 +194,7 @@ impl Engine {
         if leases.is_empty() {
             return;
         }
-        if let Err(error) = self.give_back(leases).await {
+        if let Err(error) = self.try_release_leases(leases).await {
             tracing::warn!(
                 error = chain_of(&error),
                 "cannot release the container's addresses now; the agent will retry"
@@ -207,7 +210,7 @@ fn aliases(id: &str, name: &str, hostname: Option<&str>, endpoint: &EndpointConf
     others.into_iter().map(str::to_owned).collect()
 }
 
-fn lent_address(answer: &CreateAttachmentResponse) -> Result<Ipv4Addr> {
+fn leased_address(answer: &CreateAttachmentResponse) -> Result<Ipv4Addr> {
     let address = answer.attachment.as_ref().map_or("", |attachment| &attachment.address);
     let bare = address.split('/').next().unwrap_or_default();
     bare.parse()
@@ -220,33 +223,39 @@ fn not_found(network: &str) -> Error {
 
 /// Waits for the agent to set up the overlay for this lease. That the network exists means nothing until the node knows
 /// of the lease: it may be about to be removed with its last container. `sealed` is its name, if it is encrypted.
-async fn arrival(net: &Net, container: &str, network: &str, address: Ipv4Addr, sealed: Option<&str>) -> Result<()> {
+async fn wait_for_overlay(
+    net: &Net,
+    container: &str,
+    network: &str,
+    address: Ipv4Addr,
+    sealed: Option<&str>,
+) -> Result<()> {
     let id = NetworkId::new(network)?;
-    let has_come = || net.is_lent(&id, address, short_id(container)).map_err(Error::from);
+    let has_come = || net.is_address_leased(&id, address, short_id(container)).map_err(Error::from);
     if let Some(name) = sealed
-        && tokio::time::timeout(DOUBT, wait_for(net, network, has_come)).await.is_err()
+        && tokio::time::timeout(ENCRYPTION_PROBE_DELAY, wait_for_network(net, network, has_come)).await.is_err()
     {
-        net.try_sealing(name)?;
+        net.check_encryption_support(name)?;
     }
-    wait_for(net, network, has_come).await
+    wait_for_network(net, network, has_come).await
 }
 
 /// Waits for a network that is created from this host's config-only network `settings`, and stays even without
 /// containers.
-async fn own_arrival(net: &Net, network: &str, settings: &str) -> Result<()> {
+async fn wait_for_node_local_network(net: &Net, network: &str, settings: &str) -> Result<()> {
     let remedy = || format!("it needs a config-only network on this host (network create --config-only {settings})");
     net.networks().get(settings).map_err(|error| Error::from(error).because(remedy()))?;
-    wait_for(net, network, || Ok(net.networks().get(network).is_ok())).await
+    wait_for_network(net, network, || Ok(net.networks().get(network).is_ok())).await
 }
 
-async fn wait_for(net: &Net, network: &str, has_come: impl Fn() -> Result<bool>) -> Result<()> {
-    let deadline = tokio::time::Instant::now() + ARRIVAL_PATIENCE;
+async fn wait_for_network(net: &Net, network: &str, has_come: impl Fn() -> Result<bool>) -> Result<()> {
+    let deadline = tokio::time::Instant::now() + NETWORK_READY_TIMEOUT;
     let mut begun = None;
     loop {
         // A network is on record before it is made, and also where that fails.
         let (is_known, now) = (has_come()?, tokio::time::Instant::now());
         let outcome = net.outcomes().map_or(Some(None), |mut all| all.remove(network));
-        let mut is_late = || now > *begun.get_or_insert(now) + OUTCOME_PATIENCE;
+        let mut is_late = || now > *begun.get_or_insert(now) + OUTCOME_TIMEOUT;
         match outcome {
             Some(None) if is_known => return Ok(()),
             // One that is not even on record may wait for another to go, whose tasks take their time.
@@ -262,46 +271,46 @@ async fn wait_for(net: &Net, network: &str, has_come: impl Fn() -> Result<bool>)
 }
 
 impl Lease {
-    fn marker(&self, engine: &Engine) -> PathBuf {
-        directory(engine).join(format!("{}.{}", self.container, self.network))
+    fn marker_path(&self, engine: &Engine) -> PathBuf {
+        leases_directory(engine).join(format!("{}.{}", self.container, self.network))
     }
 }
 
-fn directory(engine: &Engine) -> PathBuf {
+fn leases_directory(engine: &Engine) -> PathBuf {
     engine.roots().root.join("leases")
 }
 
 /// A container's leases: one per swarm network that it is on. A task has none.
-pub(super) fn of_container(record: &ContainerRecord) -> Vec<Lease> {
-    of_endpoints(record, &record.config.endpoints)
+pub(super) fn container_leases(record: &ContainerRecord) -> Vec<Lease> {
+    endpoint_leases(record, &record.config.endpoints)
 }
 
 /// Those that it has by some of its endpoints.
-pub(crate) fn of_endpoints(record: &ContainerRecord, endpoints: &[EndpointConfig]) -> Vec<Lease> {
+pub(crate) fn endpoint_leases(record: &ContainerRecord, endpoints: &[EndpointConfig]) -> Vec<Lease> {
     if record.is_task() {
         return Vec::new();
     }
-    let lent = endpoints.iter().filter(|endpoint| is_swarms(endpoint));
+    let lent = endpoints.iter().filter(|endpoint| is_swarm_endpoint(endpoint));
     lent.map(|endpoint| Lease { container: record.id.clone(), network: endpoint.network.clone() }).collect()
 }
 
 /// Whether a task's container is on an overlay because its service is. `network` is a name or an ID prefix.
-pub(crate) fn is_its_services(engine: &Engine, record: &ContainerRecord, network: &str) -> bool {
+pub(crate) fn is_attached_by_service(engine: &Engine, record: &ContainerRecord, network: &str) -> bool {
     let is_lent = |own: &EndpointConfig| {
-        Lease { container: record.id.clone(), network: own.network.clone() }.marker(engine).exists()
+        Lease { container: record.id.clone(), network: own.network.clone() }.marker_path(engine).exists()
     };
-    record.is_task() && endpoint(record, network).is_some_and(|own| !is_lent(own))
+    record.is_task() && find_swarm_endpoint(record, network).is_some_and(|own| !is_lent(own))
 }
 
 /// A container's endpoint on a swarm network, by name or ID prefix: a killed command's marker names the network as the
 /// user did.
-fn endpoint<'a>(record: &'a ContainerRecord, network: &str) -> Option<&'a EndpointConfig> {
+fn find_swarm_endpoint<'a>(record: &'a ContainerRecord, network: &str) -> Option<&'a EndpointConfig> {
     let is_it =
         |own: &&EndpointConfig| own.network.starts_with(network) || own.network_name.as_deref() == Some(network);
-    record.config.endpoints.iter().filter(|own| is_swarms(own)).find(is_it)
+    record.config.endpoints.iter().filter(|own| is_swarm_endpoint(own)).find(is_it)
 }
 
 /// Only the swarm's networks are written down by their ids, with their names beside them.
-fn is_swarms(endpoint: &EndpointConfig) -> bool {
+fn is_swarm_endpoint(endpoint: &EndpointConfig) -> bool {
     endpoint.overlay || endpoint.network_name.is_some()
 }

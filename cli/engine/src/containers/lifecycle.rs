@@ -4,7 +4,7 @@
 use skep_runtime::StopOptions;
 use skep_runtime::state::Status;
 
-use super::list::published;
+use super::list::to_docker_ports;
 use crate::docker::container::Port;
 use crate::engine::Engine;
 use crate::error::Result;
@@ -104,6 +104,6 @@ impl Engine {
     /// [`crate::ErrorKind::NotFound`].
     pub fn container_ports(&self, name_or_id: &str) -> Result<Vec<Port>> {
         let sandbox = self.runtime()?.details(name_or_id)?.sandbox;
-        Ok(sandbox.iter().flat_map(|sandbox| published(&sandbox.ports)).collect())
+        Ok(sandbox.iter().flat_map(|sandbox| to_docker_ports(&sandbox.ports)).collect())
     }
 }

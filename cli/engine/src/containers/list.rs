@@ -12,13 +12,13 @@ use skep_runtime::config::{MountType, NetworkMode, TASK_LABEL};
 use skep_runtime::state::Status;
 use skep_runtime::{ContainerSummary, Runtime};
 
-use super::inspect::{health_status, legs, mount_point};
+use super::inspect::{endpoints_by_network, health_status, mount_point};
 use super::status::status_text;
 use crate::docker::Named;
 use crate::docker::container::{Port, Summary, SummaryHealth, SummaryHost, SummaryNetworks};
 use crate::engine::Engine;
 use crate::error::Result;
-use crate::filters::{Filters, Names, boolean};
+use crate::filters::{Filters, Names, parse_go_bool};
 
 /// `isolation` distinguishes Windows containers; here all containers have the same.
 const FILTERS: [&str; 15] = [
@@ -65,7 +65,7 @@ impl Engine {
     /// container that it names.
     pub fn list_containers(&self, request: &ListContainers) -> Result<Vec<Summary>> {
         let runtime = self.runtime()?;
-        let wanted = Wanted::read(&runtime, request)?;
+        let wanted = ContainerFilter::parse(&runtime, request)?;
         let mut containers = match request.brief && request.filters.values("network").is_empty() {
             true => runtime.list(true)?,
             false => runtime.list_with_networks(true)?,
@@ -79,7 +79,7 @@ impl Engine {
                     .push(format!("/{}/{}", container.name, link.alias));
             }
         }
-        containers.retain(|container| wanted.has(container));
+        containers.retain(|container| wanted.matches(container));
         containers.truncate(request.limit.unwrap_or(usize::MAX));
         let now = Timestamp::now();
         let listed = containers.into_iter().map(|container| {
@@ -92,25 +92,25 @@ impl Engine {
 }
 
 /// The parsed filters of a request.
-struct Wanted<'a> {
+struct ContainerFilter<'a> {
     filters: &'a Filters,
     names: Names,
     all: bool,
     before: Option<Timestamp>,
     since: Option<Timestamp>,
-    ancestors: Vec<Ancestor>,
+    ancestors: Vec<AncestorFilter>,
     /// The names of networks that may be given by their ids.
     networks: BTreeMap<&'a str, String>,
 }
 
-impl<'a> Wanted<'a> {
-    fn read(runtime: &Runtime, request: &'a ListContainers) -> Result<Self> {
+impl<'a> ContainerFilter<'a> {
+    fn parse(runtime: &Runtime, request: &'a ListContainers) -> Result<Self> {
         let filters = &request.filters;
         filters.accept(&FILTERS)?;
         filters.check("status", &STATES)?;
         filters.check("health", &HEALTH)?;
         filters.check_each("exited", |code| code.parse::<i32>().is_ok())?;
-        filters.check_each("is-task", |wanted| boolean(wanted).is_some())?;
+        filters.check_each("is-task", |wanted| parse_go_bool(wanted).is_some())?;
         filters.check_each("publish", |ports| parse_exposed(ports).is_some())?;
         filters.check_each("expose", |ports| parse_exposed(ports).is_some())?;
         let created = |key: &str| -> Result<Option<Timestamp>> {
@@ -124,13 +124,13 @@ impl<'a> Wanted<'a> {
             all: request.all || request.limit.is_some() || about_ended,
             before: created("before")?,
             since: created("since")?,
-            ancestors: filters.values("ancestor").iter().map(|image| Ancestor::read(runtime, image)).collect(),
+            ancestors: filters.values("ancestor").iter().map(|image| AncestorFilter::parse(runtime, image)).collect(),
             networks: filters.values("network").iter().filter_map(network).collect(),
             filters,
         })
     }
 
-    fn has(&self, container: &ContainerSummary) -> bool {
+    fn matches(&self, container: &ContainerSummary) -> bool {
         let filters = self.filters;
         let health = container.state.health.as_ref().map_or("none", |health| health_status(&container.state, health));
         let exited =
@@ -145,17 +145,17 @@ impl<'a> Wanted<'a> {
             && filters.any("status", |status| container.state.status.as_str() == status)
             && filters.any("exited", exited)
             && (self.ancestors.is_empty()
-                || self.ancestors.iter().any(|image| image.is_of(&container.image, &container.image_id)))
+                || self.ancestors.iter().any(|image| image.matches_image(&container.image, &container.image_id)))
             && filters.any("volume", |volume| mount_names(container).any(|mount| mount == volume))
-            && filters.any("network", |network| self.is_on(container, network))
+            && filters.any("network", |network| self.is_on_network(container, network))
             && filters.any("publish", |ports| publishes(container, ports))
             && filters.any("expose", |ports| exposes(container, ports))
             && filters.any("health", |wanted| wanted == health)
-            && filters.any("is-task", |wanted| boolean(wanted) == Some(is_task))
+            && filters.any("is-task", |wanted| parse_go_bool(wanted) == Some(is_task))
     }
 
     /// Of networks that are not this machine's own, ids are known while the container runs.
-    fn is_on(&self, container: &ContainerSummary, network: &str) -> bool {
+    fn is_on_network(&self, container: &ContainerSummary, network: &str) -> bool {
         let mut legs = container.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints);
         container.networks.iter().any(|name| name == network || self.networks.get(network) == Some(name))
             || legs.any(|leg| leg.network.to_string().starts_with(network))
@@ -164,31 +164,31 @@ impl<'a> Wanted<'a> {
 
 /// The image of an `ancestor` filter.
 #[derive(Debug)]
-struct Ancestor {
+struct AncestorFilter {
     given: String,
     name: Option<String>,
     id: Option<String>,
 }
 
-impl Ancestor {
-    fn read(runtime: &Runtime, given: &str) -> Self {
+impl AncestorFilter {
+    fn parse(runtime: &Runtime, given: &str) -> Self {
         let id = runtime.images().resolve(given).ok().map(|image| image.id.to_string());
-        Self { given: given.to_owned(), name: whole_name(given), id }
+        Self { given: given.to_owned(), name: canonical_name(given), id }
     }
 
     /// Whether a container with this image name and ID matches: it has the same image under any name, or was created
     /// from this name, which may since have moved to another image.
-    fn is_of(&self, image: &str, image_id: &str) -> bool {
+    fn matches_image(&self, image: &str, image_id: &str) -> bool {
         let digits = |id: &'_ str| id.trim_start_matches("sha256:").to_owned();
         self.id.as_deref() == Some(image_id)
             || image == self.given
-            || self.name.is_some() && self.name == whole_name(image)
+            || self.name.is_some() && self.name == canonical_name(image)
             || digits(image_id).starts_with(&digits(&self.given))
     }
 }
 
 /// A name with registry and tag: `alpine` is `docker.io/library/alpine:latest`.
-fn whole_name(image: &str) -> Option<String> {
+fn canonical_name(image: &str) -> Option<String> {
     image.parse::<Reference>().ok().map(|reference| reference.canonical())
 }
 
@@ -237,7 +237,7 @@ fn summary(runtime: &Runtime, container: ContainerSummary, now: Timestamp, reque
     Summary {
         names: vec![format!("/{}", container.name)],
         created: container.created.as_second(),
-        ports: ports_of(&container),
+        ports: summary_ports(&container),
         size_rw,
         size_root_fs,
         state: container.state.status.as_str().to_owned(),
@@ -260,7 +260,7 @@ fn summary(runtime: &Runtime, container: ContainerSummary, now: Timestamp, reque
 
 fn networks(container: &ContainerSummary) -> SummaryNetworks {
     let mut networks: Named<_> = container.networks.iter().map(|name| (name.clone(), Default::default())).collect();
-    for (name, leg) in container.sandbox.iter().flat_map(|sandbox| legs(&container.id, sandbox)) {
+    for (name, leg) in container.sandbox.iter().flat_map(|sandbox| endpoints_by_network(&container.id, sandbox)) {
         networks.set(&name, leg);
     }
     SummaryNetworks { networks }
@@ -274,7 +274,7 @@ fn network_mode(container: &ContainerSummary) -> String {
 }
 
 /// Exposed ports that are not published, then those that are.
-fn ports_of(container: &ContainerSummary) -> Vec<Port> {
+fn summary_ports(container: &ContainerSummary) -> Vec<Port> {
     let is_published = |port: &(u16, PortProtocol)| {
         container.ports().iter().any(|bound| (bound.container_port, bound.protocol) == *port)
     };
@@ -283,11 +283,11 @@ fn ports_of(container: &ContainerSummary) -> Vec<Port> {
         kind: protocol.to_string(),
         ..Port::default()
     });
-    exposed.chain(published(container.ports())).collect()
+    exposed.chain(to_docker_ports(container.ports())).collect()
 }
 
 /// Published ports in docker's words.
-pub(super) fn published(bound: &[BoundPort]) -> impl Iterator<Item = Port> {
+pub(super) fn to_docker_ports(bound: &[BoundPort]) -> impl Iterator<Item = Port> {
     bound.iter().map(|port| Port {
         ip: Some(port.host_ip.to_string()),
         private_port: port.container_port,
@@ -303,8 +303,8 @@ mod tests {
     #[test]
     fn an_ancestor_is_known_by_every_name_of_it() {
         let made_of = |image: &str, given: &str| {
-            let ancestor = Ancestor { given: given.to_owned(), name: whole_name(given), id: None };
-            ancestor.is_of(image, "sha256:0123456789abcdef")
+            let ancestor = AncestorFilter { given: given.to_owned(), name: canonical_name(given), id: None };
+            ancestor.matches_image(image, "sha256:0123456789abcdef")
         };
         for given in ["alpine", "alpine:latest", "docker.io/library/alpine", "library/alpine", "0123456789ab"] {
             assert!(made_of("alpine", given), "{given}");
@@ -312,7 +312,8 @@ mod tests {
         for given in ["alpine:3", "alpin", "quay.io/library/alpine", "1234"] {
             assert!(!made_of("alpine", given), "{given}");
         }
-        let renamed = Ancestor { given: "mine".to_owned(), name: whole_name("mine"), id: Some("sha256:01".to_owned()) };
-        assert!(renamed.is_of("alpine", "sha256:01"));
+        let renamed =
+            AncestorFilter { given: "mine".to_owned(), name: canonical_name("mine"), id: Some("sha256:01".to_owned()) };
+        assert!(renamed.matches_image("alpine", "sha256:01"));
     }
 }

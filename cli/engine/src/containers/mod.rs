@@ -18,7 +18,11 @@ pub mod status;
 pub mod update;
 
 pub use crate::convert::container::{limits, mounts};
-pub use create::{Begun, CreateContainer, Unfinished};
+#[allow(deprecated)]
+pub use create::Begun;
+#[allow(deprecated)]
+pub use create::Unfinished;
+pub use create::{CreateContainer, CreateProgress, PendingContainer};
 pub use list::ListContainers;
 pub use prune::{PruneContainers, PrunedContainers};
 pub use remove::RemoveContainer;

@@ -13,9 +13,10 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 
 /// `ps -ef`
-const FULL: [&str; 8] = ["uid", "pid", "ppid", "c", "stime", "tname", "time", "cmd"];
+const PS_EF_COLUMNS: [&str; 8] = ["uid", "pid", "ppid", "c", "stime", "tname", "time", "cmd"];
 /// `ps aux`
-const USERS: [&str; 11] = ["user", "pid", "%cpu", "%mem", "vsz", "rss", "tname", "stat", "bsdstart", "bsdtime", "args"];
+const PS_AUX_COLUMNS: [&str; 11] =
+    ["user", "pid", "%cpu", "%mem", "vsz", "rss", "tname", "stat", "bsdstart", "bsdtime", "args"];
 
 type Cell = fn(&Process) -> String;
 
@@ -31,20 +32,20 @@ const COLUMNS: [(&[&str], &str, Cell); 22] = [
     }),
     (&["c"], "C", |process| (process.row.cpu_seconds * 100 / process.age_seconds()).to_string()),
     (&["cmd"], "CMD", |process| process.row.command.clone()),
-    (&["comm", "ucmd", "ucomm"], "COMMAND", |process| process.told("Name").to_owned()),
+    (&["comm", "ucmd", "ucomm"], "COMMAND", |process| process.status_field("Name").to_owned()),
     (&["etime"], "ELAPSED", |process| elapsed(process.age_seconds())),
     (&["etimes"], "ELAPSED", |process| process.age_seconds().to_string()),
-    (&["nlwp", "thcount"], "NLWP", |process| process.told("Threads").to_owned()),
+    (&["nlwp", "thcount"], "NLWP", |process| process.status_field("Threads").to_owned()),
     (&["pid"], "PID", |process| process.row.pid.to_string()),
     (&["ppid"], "PPID", |process| process.row.ppid.to_string()),
     (&["rss", "rssize", "rsz"], "RSS", |process| process.kibibytes("VmRSS").to_string()),
-    (&["s", "state"], "S", |process| process.told("State").chars().take(1).collect()),
+    (&["s", "state"], "S", |process| process.status_field("State").chars().take(1).collect()),
     (&["start_time", "stime"], "STIME", Process::started),
     (&["stat"], "STAT", Process::status),
-    (&["cputime", "time"], "TIME", |process| clock(process.row.cpu_seconds)),
+    (&["cputime", "time"], "TIME", |process| format_hms(process.row.cpu_seconds)),
     (&["tname", "tt", "tty"], "TTY", |process| process.row.terminal.clone()),
     (&["euid", "uid"], "UID", |process| process.row.uid.to_string()),
-    (&["euser", "uname", "user"], "USER", |process| user(process.row.uid)),
+    (&["euser", "uname", "user"], "USER", |process| user_name(process.row.uid)),
     (&["vsize", "vsz"], "VSZ", |process| process.kibibytes("VmSize").to_string()),
 ];
 
@@ -55,26 +56,32 @@ impl Engine {
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that does not run,
     /// [`crate::ErrorKind::BadArgument`] for an option that is not known.
     pub fn top_container(&self, name_or_id: &str, options: &[String]) -> Result<Top> {
-        let columns = columns(options)?;
+        let columns = parse_ps_options(options)?;
         Ok(table(&columns, self.runtime()?.top(name_or_id)?))
     }
 }
 
 /// Processes as `ps -ef` would show them.
+pub fn to_ps_ef_table(processes: Vec<TopRow>) -> Top {
+    table(&columns_by_name(&PS_EF_COLUMNS), processes)
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `to_ps_ef_table`")]
 pub fn in_full(processes: Vec<TopRow>) -> Top {
-    table(&named(&FULL), processes)
+    to_ps_ef_table(processes)
 }
 
 /// A column's header and cell formatter.
 type Column = (String, Cell);
 
-fn column(name: &str) -> Option<Column> {
+fn find_column(name: &str) -> Option<Column> {
     let found = COLUMNS.iter().find(|(names, ..)| names.contains(&name));
     found.map(|(_, title, cell)| ((*title).to_owned(), *cell))
 }
 
-fn named(names: &[&str]) -> Vec<Column> {
-    names.iter().filter_map(|name| column(name)).collect()
+fn columns_by_name(names: &[&str]) -> Vec<Column> {
+    names.iter().filter_map(|name| find_column(name)).collect()
 }
 
 fn table(columns: &[Column], processes: Vec<TopRow>) -> Top {
@@ -87,17 +94,17 @@ fn table(columns: &[Column], processes: Vec<TopRow>) -> Top {
 }
 
 /// The columns that ps options select. Options that select processes are ignored: all of the container's are listed.
-fn columns(options: &[String]) -> Result<Vec<Column>> {
+fn parse_ps_options(options: &[String]) -> Result<Vec<Column>> {
     let mut chosen = Vec::new();
-    let mut layout: &[&str] = &FULL;
+    let mut layout: &[&str] = &PS_EF_COLUMNS;
     let mut words = options.iter();
     while let Some(word) = words.next() {
         let mut letters = word.strip_prefix('-').unwrap_or(word).chars();
         while let Some(letter) = letters.next() {
             match letter {
                 'A' | 'a' | 'e' | 'w' | 'x' => {}
-                'f' if word.starts_with('-') => layout = &FULL,
-                'u' => layout = &USERS,
+                'f' if word.starts_with('-') => layout = &PS_EF_COLUMNS,
+                'u' => layout = &PS_AUX_COLUMNS,
                 'o' => {
                     let rest = Some(letters.as_str()).filter(|rest| !rest.is_empty());
                     let Some(list) = rest.or_else(|| words.next().map(String::as_str)) else {
@@ -105,7 +112,7 @@ fn columns(options: &[String]) -> Result<Vec<Column>> {
                             "option -o of ps needs the names of columns, as in: -o pid,cmd",
                         ));
                     };
-                    chosen.extend(list.split([',', ' ']).map(asked_for).collect::<Result<Vec<_>>>()?);
+                    chosen.extend(list.split([',', ' ']).map(parse_column_spec).collect::<Result<Vec<_>>>()?);
                     break;
                 }
                 _ => {
@@ -116,14 +123,14 @@ fn columns(options: &[String]) -> Result<Vec<Column>> {
             }
         }
     }
-    Ok(if chosen.is_empty() { named(layout) } else { chosen })
+    Ok(if chosen.is_empty() { columns_by_name(layout) } else { chosen })
 }
 
 /// `NAME[:WIDTH][=TITLE]`
-fn asked_for(text: &str) -> Result<Column> {
+fn parse_column_spec(text: &str) -> Result<Column> {
     let (name, title) = text.split_once('=').map_or((text, None), |(name, title)| (name, Some(title)));
     let name = name.split(':').next().unwrap_or_default();
-    let Some((known, cell)) = column(name) else {
+    let Some((known, cell)) = find_column(name) else {
         let names: Vec<&str> = COLUMNS.iter().flat_map(|(names, ..)| names.iter().copied()).collect();
         let names = names.join(", ");
         return Err(Error::bad_argument(format!("column {name:?} of ps is not supported: there are {names}")));
@@ -139,7 +146,7 @@ struct Process {
 
 impl Process {
     /// A field of /proc/PID/status; nothing once the process has ended.
-    fn told(&self, field: &str) -> &str {
+    fn status_field(&self, field: &str) -> &str {
         let read = || fs::read_to_string(format!("/proc/{}/status", self.row.pid)).unwrap_or_default();
         let status = self.status.get_or_init(read);
         let mut fields = status.lines().filter_map(|line| line.split_once(':'));
@@ -147,7 +154,7 @@ impl Process {
     }
 
     fn kibibytes(&self, field: &str) -> u64 {
-        self.told(field).trim_end_matches(" kB").parse().unwrap_or(0)
+        self.status_field(field).trim_end_matches(" kB").parse().unwrap_or(0)
     }
 
     fn age_seconds(&self) -> u64 {
@@ -161,11 +168,11 @@ impl Process {
 
     /// Its state, whether it leads a session, and whether it has several threads.
     fn status(&self) -> String {
-        let mut status: String = self.told("State").chars().take(1).collect();
-        if self.told("NSsid").split_whitespace().next().is_some_and(|id| id.parse() == Ok(self.row.pid)) {
+        let mut status: String = self.status_field("State").chars().take(1).collect();
+        if self.status_field("NSsid").split_whitespace().next().is_some_and(|id| id.parse() == Ok(self.row.pid)) {
             status.push('s');
         }
-        if self.told("Threads") != "1" {
+        if self.status_field("Threads") != "1" {
             status.push('l');
         }
         status
@@ -177,7 +184,7 @@ fn per_cent(part: u64, whole: u64) -> String {
     format!("{}.{}", tenths / 10, tenths % 10)
 }
 
-fn clock(seconds: u64) -> String {
+fn format_hms(seconds: u64) -> String {
     format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 
@@ -185,13 +192,13 @@ fn clock(seconds: u64) -> String {
 fn elapsed(seconds: u64) -> String {
     match seconds {
         0..3_600 => format!("{:02}:{:02}", seconds / 60, seconds % 60),
-        3_600..86_400 => clock(seconds),
-        _ => format!("{}-{}", seconds / 86_400, clock(seconds % 86_400)),
+        3_600..86_400 => format_hms(seconds),
+        _ => format!("{}-{}", seconds / 86_400, format_hms(seconds % 86_400)),
     }
 }
 
 /// The name of one of the machine's own users, or the number.
-fn user(uid: u32) -> String {
+fn user_name(uid: u32) -> String {
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let id = uid.to_string();
     let name = users.lines().find_map(|line| {
@@ -209,7 +216,7 @@ mod tests {
 
     fn titles(options: &str) -> String {
         let words: Vec<String> = options.split_whitespace().map(str::to_owned).collect();
-        match columns(&words) {
+        match parse_ps_options(&words) {
             Ok(columns) => columns.into_iter().map(|(title, _)| title).collect::<Vec<_>>().join(" "),
             Err(error) => error.to_string(),
         }
@@ -246,7 +253,7 @@ mod tests {
             command: "a program".to_owned(),
         };
         let cells = |options: &str| {
-            let columns = columns(&["-o".to_owned(), options.to_owned()]).unwrap();
+            let columns = parse_ps_options(&["-o".to_owned(), options.to_owned()]).unwrap();
             table(&columns, vec![row.clone()]).processes.remove(0)
         };
         for (names, ..) in COLUMNS {
@@ -257,7 +264,7 @@ mod tests {
             (elapsed(59), elapsed(3_725), elapsed(90_061)),
             ("00:59".into(), "01:02:05".into(), "1-01:01:01".into())
         );
-        assert_eq!((user(0), user(u32::MAX - 7)), ("root".to_owned(), (u32::MAX - 7).to_string()));
+        assert_eq!((user_name(0), user_name(u32::MAX - 7)), ("root".to_owned(), (u32::MAX - 7).to_string()));
         assert_eq!((per_cent(1, 8), per_cent(1, 0)), ("12.5".to_owned(), "100.0".to_owned()));
     }
 }

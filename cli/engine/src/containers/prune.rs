@@ -10,7 +10,7 @@ use skep_runtime::{RemoveOptions, Subject};
 use crate::engine::Engine;
 use crate::error::Result;
 use crate::filters::Filters;
-use crate::time::moment;
+use crate::time::parse_time_arg;
 
 /// Which containers to remove.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ impl Engine {
         request.check()?;
         let runtime = self.runtime()?;
         let now = Timestamp::now();
-        let until = request.filters.values("until").first().map(|text| moment(text, now)).transpose()?;
+        let until = request.filters.values("until").first().map(|text| parse_time_arg(text, now)).transpose()?;
         let mut pruned = PrunedContainers::default();
         for container in runtime.list(true)? {
             let stopped = matches!(container.state.status, Status::Created | Status::Exited | Status::Dead);
@@ -60,7 +60,7 @@ impl Engine {
             let wanted = stopped
                 && !waits
                 && until.is_none_or(|until| container.created < until)
-                && request.filters.labels_wanted(&container.labels);
+                && request.filters.matches_label_filters(&container.labels);
             if !wanted {
                 continue;
             }

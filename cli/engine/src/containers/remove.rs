@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use skep_runtime::RemoveOptions;
 
 use super::leases;
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::Result;
 
@@ -34,7 +34,7 @@ impl Engine {
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that runs.
     pub async fn remove_container(&self, name_or_id: &str, how: RemoveContainer) -> Result<()> {
         let (engine, name) = (self.clone(), name_or_id.to_owned());
-        let lent = aside(move || engine.begin_removal(&name, how)).await?;
+        let lent = run_blocking(move || engine.begin_removal(&name, how)).await?;
         self.release(&lent).await;
         Ok(())
     }
@@ -47,7 +47,7 @@ impl Engine {
     pub fn begin_removal(&self, name_or_id: &str, how: RemoveContainer) -> Result<Vec<leases::Lease>> {
         let runtime = self.runtime()?;
         let lent = match runtime.record(name_or_id) {
-            Ok((record, _)) => leases::of_container(&record),
+            Ok((record, _)) => leases::container_leases(&record),
             Err(error) if error.is_not_found() => return Err(error.into()),
             // One that cannot be read can be removed.
             Err(_) => Vec::new(),

@@ -9,8 +9,8 @@ use skep_image::ImageConfig;
 use skep_runtime::config::{ContainerRecord, HealthCheck};
 
 use crate::convert::container::config::health_check;
-use crate::convert::container::mounts::bind;
-use crate::convert::container::set;
+use crate::convert::container::mounts::parse_bind;
+use crate::convert::container::to_go_set;
 use crate::docker::container::{Container, MountPoint};
 use crate::docker::create::{Config, CreateRequest, HealthConfig, HostConfig, Resources};
 
@@ -30,7 +30,7 @@ pub(super) fn to_store(request: &CreateRequest, image: &ImageConfig) -> Option<s
     config.healthcheck = merged_health(config.healthcheck.as_ref().map(health_check), image.healthcheck.clone());
     let volumes = config.volumes.iter().flat_map(|volumes| volumes.names()).map(str::to_owned);
     let volumes: Vec<String> = volumes.chain(image.volumes.iter().cloned()).collect();
-    config.volumes = (!volumes.is_empty()).then(|| set(&volumes));
+    config.volumes = (!volumes.is_empty()).then(|| to_go_set(&volumes));
     serde_json::to_value(CreateRequest { config, host_config: request.host_config.clone(), ..CreateRequest::default() })
         .ok()
 }
@@ -50,7 +50,7 @@ fn merged_health(own: Option<HealthCheck>, image: Option<HealthCheck>) -> Option
 }
 
 /// Replaces the derived settings of `container` by the requested ones.
-pub(super) fn show(mut container: Container, record: &ContainerRecord) -> Container {
+pub(super) fn overlay_requested_settings(mut container: Container, record: &ContainerRecord) -> Container {
     let Some(Ok(request)) = record.config.request.clone().map(serde_json::from_value::<CreateRequest>) else {
         return container;
     };
@@ -68,16 +68,16 @@ pub(super) fn show(mut container: Container, record: &ContainerRecord) -> Contai
     let is_tmpfs =
         |mount: &MountPoint| host.tmpfs.iter().flat_map(|all| all.names()).any(|it| same_place(it, &mount.destination));
     container.mounts.retain(|mount| !is_tmpfs(mount));
-    container.mounts.iter_mut().for_each(|mount| mount.mode = mode(mount, &host));
+    container.mounts.iter_mut().for_each(|mount| mount.mode = mount_mode(mount, &host));
     container.host_config = host_config(container.host_config, host);
     container
 }
 
 /// The options of `Binds` as they were written. Docker shows `z` for a volume without options, unless the image or `Volumes` asked for it.
-fn mode(mount: &MountPoint, host: &HostConfig) -> String {
+fn mount_mode(mount: &MountPoint, host: &HostConfig) -> String {
     let is_here = |target: &str| same_place(target, &mount.destination);
     let default = if mount.kind == "volume" { "z" } else { "" };
-    match host.binds.iter().flatten().flatten().find(|text| bind(text).is_ok_and(|spec| is_here(&spec.target))) {
+    match host.binds.iter().flatten().flatten().find(|text| parse_bind(text).is_ok_and(|spec| is_here(&spec.target))) {
         Some(text) => text.split(':').nth(2).unwrap_or(default),
         None if host.mounts.iter().flatten().any(|other| is_here(&other.target)) => default,
         None => "",

@@ -5,7 +5,7 @@
 use skep_runtime::{Attach, Runtime, Session};
 
 use super::leases::Lease;
-use super::{Begun, CreateContainer, RemoveContainer};
+use super::{CreateContainer, CreateProgress, RemoveContainer};
 use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -29,8 +29,8 @@ impl Engine {
     /// As [`Self::create_container`].
     pub fn create_container_blocking(&self, request: &CreateContainer) -> Result<NewContainer> {
         let created = match self.begin_container(request)? {
-            Begun::Made(created) => created,
-            Begun::OnOverlays(unfinished) => block_on(self.finish_container(*unfinished))??,
+            CreateProgress::Made(created) => created,
+            CreateProgress::OnOverlays(unfinished) => block_on(self.finish_container(*unfinished))??,
         };
         Ok(NewContainer {
             engine: self.clone(),

@@ -2,11 +2,11 @@
 
 use skep_runtime::{InterfaceTraffic, StatsSample};
 
-use crate::docker::stats::{BlockEntry, Blocks, Interface, Memory, Pids, ProcessorTime, Processors, Stats, Throttling};
+use crate::docker::stats::{BlockEntry, Blocks, CpuStats, CpuUsage, Interface, Memory, Pids, Stats, Throttling};
 use crate::time::rfc3339;
 
 /// Converts a sample, with `before` as the previous one. A container that is not running has only its name and ID.
-pub fn shown(sample: StatsSample, before: Option<&Stats>) -> Stats {
+pub fn to_docker_stats(sample: StatsSample, before: Option<&Stats>) -> Stats {
     let (name, id) = (format!("/{}", sample.name), sample.id);
     let Some(used) = sample.cgroup else { return Stats { name, id, ..Stats::default() } };
     let blocks = used.blocks.iter().map(|traffic| BlockEntry {
@@ -28,8 +28,8 @@ pub fn shown(sample: StatsSample, before: Option<&Stats>) -> Stats {
             io_service_bytes_recursive: (!used.blocks.is_empty()).then(|| blocks.collect()),
             ..Blocks::default()
         },
-        cpu_stats: Processors {
-            cpu_usage: ProcessorTime {
+        cpu_stats: CpuStats {
+            cpu_usage: CpuUsage {
                 total_usage: used.cpu_usage_ns,
                 usage_in_kernelmode: used.cpu_system_ns,
                 usage_in_usermode: used.cpu_user_ns,
@@ -54,6 +54,12 @@ pub fn shown(sample: StatsSample, before: Option<&Stats>) -> Stats {
         networks: sample.interfaces.iter().map(|(name, traffic)| (name.clone(), interface(traffic))).collect(),
         ..Stats::default()
     }
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `to_docker_stats`")]
+pub fn shown(sample: StatsSample, before: Option<&Stats>) -> Stats {
+    to_docker_stats(sample, before)
 }
 
 fn interface(traffic: &InterfaceTraffic) -> Interface {
@@ -95,8 +101,8 @@ mod tests {
     #[test]
     fn a_sample_tells_what_was_before() {
         let used = |cpu_usage_ns| cgroup::Stats { cpu_usage_ns, memory_limit: u64::MAX, ..cgroup::Stats::default() };
-        let first = shown(sample(1, Some(used(7))), None);
-        let second = serde_json::to_value(shown(sample(2, Some(used(9))), Some(&first))).unwrap();
+        let first = to_docker_stats(sample(1, Some(used(7))), None);
+        let second = serde_json::to_value(to_docker_stats(sample(2, Some(used(9))), Some(&first))).unwrap();
         assert_eq!(second["preread"], "1970-01-01T00:00:01.000000000Z");
         assert_eq!(second["precpu_stats"]["cpu_usage"]["total_usage"], 7);
         assert_eq!(second["cpu_stats"]["cpu_usage"]["total_usage"], 9);
@@ -107,7 +113,7 @@ mod tests {
 
     #[test]
     fn of_one_that_does_not_run_there_is_its_name() {
-        let told = serde_json::to_value(shown(sample(1, None), None)).unwrap();
+        let told = serde_json::to_value(to_docker_stats(sample(1, None), None)).unwrap();
         assert_eq!((&told["name"], &told["read"]), (&json!("/web"), &json!("0001-01-01T00:00:00Z")));
         assert_eq!((&told["memory_stats"], told.get("networks")), (&json!({}), None));
     }

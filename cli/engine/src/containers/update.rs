@@ -4,7 +4,7 @@ use skep_runtime::Update;
 
 use crate::convert::container::{block, config, limits};
 use crate::docker::create::UpdateRequest;
-use crate::docker::refuse;
+use crate::docker::reject_if_set;
 use crate::engine::Engine;
 use crate::error::Result;
 
@@ -20,16 +20,16 @@ impl UpdateContainer {
     pub fn read(request: &UpdateRequest) -> Result<Self> {
         // Docker's reference has it among the limits, and its engine does not read it.
         let mut others = request.other.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("Init"));
-        others.try_for_each(|(name, value)| refuse(name, value))?;
-        refuse("Devices", &request.resources.devices)?;
-        refuse("DeviceCgroupRules", &request.resources.device_cgroup_rules)?;
-        refuse("Ulimits", &request.resources.ulimits)?;
-        refuse("CgroupParent", &request.resources.cgroup_parent)?;
-        let limits = limits::of_update(&request.resources)?;
+        others.try_for_each(|(name, value)| reject_if_set(name, value))?;
+        reject_if_set("Devices", &request.resources.devices)?;
+        reject_if_set("DeviceCgroupRules", &request.resources.device_cgroup_rules)?;
+        reject_if_set("Ulimits", &request.resources.ulimits)?;
+        reject_if_set("CgroupParent", &request.resources.cgroup_parent)?;
+        let limits = limits::from_update_request(&request.resources)?;
         // An empty name is no change, as docker has it.
         let restart = request.restart_policy.as_ref().filter(|policy| !policy.name.is_empty());
         let restart = restart.map(config::restart_policy).transpose()?;
-        Ok(Self(Update { limits, unlimited: block::unlimited(&request.resources), restart }))
+        Ok(Self(Update { limits, unlimited: block::cleared_limit_kinds(&request.resources), restart }))
     }
 }
 

@@ -9,7 +9,7 @@ use skep_cluster::api::{ExternalCaProtocol, NodeAuthority, RootCa};
 use skep_cluster::ca::name_and_key;
 
 /// As docker tells them.
-pub(crate) fn told(authority: &api::ExternalCa) -> ExternalCa {
+pub(crate) fn to_docker_external_ca(authority: &api::ExternalCa) -> ExternalCa {
     ExternalCa {
         protocol: match authority.protocol() {
             ExternalCaProtocol::Cfssl => CFSSL.to_owned(),

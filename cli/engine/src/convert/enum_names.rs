@@ -11,7 +11,7 @@ use skep_cluster::api::{
 pub(crate) const MASQUERADE: &str = "masquerade";
 
 /// An enum whose values have Docker names.
-pub(crate) trait Word: Sized + Copy + 'static {
+pub(crate) trait EnumName: Sized + Copy + 'static {
     /// Every value with its word.
     const ALL: &'static [(Self, &'static str)];
 
@@ -26,7 +26,7 @@ pub(crate) trait Word: Sized + Copy + 'static {
 
 macro_rules! words {
     ($($kind:ident { $($value:ident => $word:literal,)+ })+) => {$(
-        impl Word for $kind {
+        impl EnumName for $kind {
             const ALL: &'static [(Self, &'static str)] = &[$((Self::$value, $word)),+];
 
             fn word(self) -> &'static str {
@@ -139,8 +139,8 @@ words! {
 /// `active`, `pause` or `drain`.
 ///
 /// # Errors
-/// [`ErrorKind::BadArgument`].
-pub(crate) fn availability(text: &str) -> Result<NodeAvailability> {
+/// [`crate::ErrorKind::BadArgument`].
+pub(crate) fn parse_availability(text: &str) -> Result<NodeAvailability> {
     NodeAvailability::of_word(&text.to_ascii_lowercase()).ok_or_else(|| {
         Error::bad_argument(format!("invalid availability {text:?}, only active, pause, and drain are supported"))
     })

@@ -6,11 +6,11 @@ use skep_cluster::api::object_facts::Object;
 use skep_cluster::api::{ContainerHealth, NodeFacts, ObjectFacts, ServiceFacts, SwarmEvent, TaskFacts};
 use skep_cluster::model::{BlobKind, TaskState};
 
-use crate::convert::enum_names::Word;
+use crate::convert::enum_names::EnumName;
 use crate::docker::event::{Actor, Message};
 
 /// The events that a change of an object makes.
-pub(crate) fn messages(event: &SwarmEvent) -> Vec<Message> {
+pub(crate) fn to_docker_events(event: &SwarmEvent) -> Vec<Message> {
     let object = |facts: &Option<ObjectFacts>| facts.as_ref().and_then(|facts| facts.object.clone());
     let (before, now) = (object(&event.before), object(&event.now));
     let name = event.now.as_ref().or(event.before.as_ref()).map_or("", |facts| &facts.name);
@@ -26,7 +26,7 @@ pub(crate) fn messages(event: &SwarmEvent) -> Vec<Message> {
         return vec![message(event, "service", "converge", &event.id, said)];
     }
     let kind = match (&before, now.as_ref().or(before.as_ref())) {
-        (before, Some(Object::Task(task))) => return of_task(event, name, before.as_ref(), task),
+        (before, Some(Object::Task(task))) => return task_events(event, name, before.as_ref(), task),
         (Some(Object::Service(before)), Some(Object::Service(now))) => {
             service_changes(&mut said, before, now);
             "service"
@@ -58,7 +58,7 @@ fn message(event: &SwarmEvent, kind: &str, action: &str, id: &str, attributes: B
 }
 
 /// `NAME.old` and `NAME.new`, where they differ.
-fn change(said: &mut BTreeMap<String, String>, name: &str, before: &str, now: &str) {
+fn record_change(said: &mut BTreeMap<String, String>, name: &str, before: &str, now: &str) {
     for (which, value) in [("old", before), ("new", now)] {
         if before != now && !value.is_empty() {
             said.insert(format!("{name}.{which}"), value.to_owned());
@@ -68,15 +68,15 @@ fn change(said: &mut BTreeMap<String, String>, name: &str, before: &str, now: &s
 
 fn service_changes(said: &mut BTreeMap<String, String>, before: &ServiceFacts, now: &ServiceFacts) {
     let number = |replicas: Option<u64>| replicas.map(|replicas| replicas.to_string()).unwrap_or_default();
-    change(said, "image", &before.image, &now.image);
-    change(said, "replicas", &number(before.replicas), &number(now.replicas));
-    change(said, "updatestate", before.update_state().word(), now.update_state().word());
+    record_change(said, "image", &before.image, &now.image);
+    record_change(said, "replicas", &number(before.replicas), &number(now.replicas));
+    record_change(said, "updatestate", before.update_state().word(), now.update_state().word());
 }
 
 fn node_changes(said: &mut BTreeMap<String, String>, before: &NodeFacts, now: &NodeFacts) {
-    change(said, "availability", before.availability().word(), now.availability().word());
-    change(said, "role", before.role().word(), now.role().word());
-    change(said, "state", before.state().word(), now.state().word());
+    record_change(said, "availability", before.availability().word(), now.availability().word());
+    record_change(said, "role", before.role().word(), now.role().word());
+    record_change(said, "state", before.state().word(), now.state().word());
 }
 
 /// Whether the container of a task runs, or did.
@@ -88,7 +88,7 @@ fn has_started(task: &TaskFacts) -> bool {
 }
 
 /// A state in which the container runs or has run becomes a container event; any other becomes a task event.
-fn of_task(event: &SwarmEvent, name: &str, before: Option<&Object>, now: &TaskFacts) -> Vec<Message> {
+fn task_events(event: &SwarmEvent, name: &str, before: Option<&Object>, now: &TaskFacts) -> Vec<Message> {
     let ran = matches!(before, Some(Object::Task(before)) if has_started(before));
     let container = now.container.clone().unwrap_or_default();
     let mut said = BTreeMap::new();
@@ -151,7 +151,7 @@ mod tests {
             let more: Vec<String> = attributes.iter().map(|(name, value)| format!("{name}={value}")).collect();
             format!("{} {} {id} {}", message.kind, message.action, more.join(" "))
         };
-        messages(&event).into_iter().map(line).collect()
+        to_docker_events(&event).into_iter().map(line).collect()
     }
 
     #[test]
@@ -189,7 +189,7 @@ mod tests {
         let now = facts("web", Object::Service(ServiceFacts::default()));
         let converged_after_ns = Some(12_345_000_000);
         let event = SwarmEvent { before: now.clone(), now, converged_after_ns, ..SwarmEvent::default() };
-        let told = messages(&event);
+        let told = to_docker_events(&event);
         assert_eq!((told.len(), &*told[0].kind, &*told[0].action), (1, "service", "converge"));
         assert_eq!(told[0].actor.attributes["seconds"], "12.3");
     }

@@ -26,7 +26,7 @@ pub(crate) fn created_in_swarm(network: &SwarmNetwork) -> Option<Timestamp> {
     timestamp(network.meta.unwrap_or_default().created_at_ns)
 }
 
-fn base() -> Network {
+fn default_docker_network() -> Network {
     Network {
         enable_ipv4: Some(true),
         ipam: Ipam { driver: "default".to_owned(), options: None, config: Some(Vec::new()) },
@@ -36,14 +36,14 @@ fn base() -> Network {
 }
 
 /// A network that this machine defines.
-pub(crate) fn of_definition(definition: &NetworkDefinition) -> Network {
+pub(crate) fn from_definition(definition: &NetworkDefinition) -> Network {
     let mut options: BTreeMap<String, String> = definition.options.clone();
     // Compose refuses a network that has options which its file does not name.
     if let Some(bridge) = definition.bridge.as_ref().filter(|_| !definition.has_names()) {
         options.insert(BRIDGE_OPTION.to_owned(), bridge.clone());
     }
-    let mut network = base();
-    let pools = definition.subnet.iter().map(|subnet| pool(subnet, definition));
+    let mut network = default_docker_network();
+    let pools = definition.subnet.iter().map(|subnet| ipv4_pool(subnet, definition));
     network.ipam.config = Some(pools.chain(definition.ipv6.as_ref().map(ipv6_pool)).collect());
     Network {
         enable_ipv4: Some(!definition.ipv6_only),
@@ -65,7 +65,7 @@ pub(crate) fn of_definition(definition: &NetworkDefinition) -> Network {
     }
 }
 
-fn pool(subnet: &ipnet::Ipv4Net, definition: &NetworkDefinition) -> IpamConfig {
+fn ipv4_pool(subnet: &ipnet::Ipv4Net, definition: &NetworkDefinition) -> IpamConfig {
     IpamConfig {
         subnet: Some(subnet.to_string()),
         gateway: definition.gateway.map(|gateway| gateway.to_string()),
@@ -89,9 +89,9 @@ fn auxiliary<'a>(addresses: impl Iterator<Item = (&'a String, String)>) -> Optio
 }
 
 /// A network as this machine has it; one of the swarm's that it carries has no definition here.
-pub(crate) fn of_machine(view: &NetworkView) -> Network {
+pub(crate) fn from_local_view(view: &NetworkView) -> Network {
     let network = match &view.definition {
-        Some(definition) => of_definition(definition),
+        Some(definition) => from_definition(definition),
         None => Network {
             created: rfc3339(None),
             scope: "swarm".to_owned(),
@@ -99,7 +99,7 @@ pub(crate) fn of_machine(view: &NetworkView) -> Network {
             ingress: view.ingress,
             options: Some(BTreeMap::new()),
             labels: Some(BTreeMap::new()),
-            ..base()
+            ..default_docker_network()
         },
     };
     Network { name: view.name.clone(), id: view.id.to_string(), containers: Some(containers(view)), ..network }
@@ -120,7 +120,7 @@ fn containers(view: &NetworkView) -> Named<NetworkContainer> {
 }
 
 /// One of the swarm's networks, in a list.
-pub(crate) fn listed(network: &SwarmNetwork) -> Network {
+pub(crate) fn from_swarm_network(network: &SwarmNetwork) -> Network {
     let spec = network.spec.clone().unwrap_or_default();
     let annotations = spec.annotations.clone().unwrap_or_default();
     let configs = if network.ipam.is_empty() { &spec.ipam } else { &network.ipam };
@@ -136,7 +136,7 @@ pub(crate) fn listed(network: &SwarmNetwork) -> Network {
         options.insert(VXLAN_OPTION.to_owned(), network.vni.to_string());
     }
     let ipv6 = given(&spec.ipv6_subnet).map(|subnet| IpamConfig { subnet: Some(subnet), ..IpamConfig::default() });
-    let mut shown = base();
+    let mut shown = default_docker_network();
     shown.ipam.config = Some(pools.chain(ipv6).collect());
     Network {
         enable_ipv6: !spec.ipv6_subnet.is_empty(),
@@ -157,7 +157,7 @@ pub(crate) fn listed(network: &SwarmNetwork) -> Network {
 }
 
 /// A swarm network: the manager's view of it, plus its containers on this host.
-pub(crate) fn of_swarm(answer: &GetNetworkResponse, local: Option<&NetworkView>) -> Network {
+pub(crate) fn swarm_network_to_docker(answer: &GetNetworkResponse, local: Option<&NetworkView>) -> Network {
     let id = answer.network.as_ref().map_or("", |network| network.id.as_str());
     let peers = answer.nodes.iter().map(|node| Peer {
         name: node.description.as_ref().map_or("", |description| description.hostname.as_str()).to_owned(),
@@ -167,6 +167,6 @@ pub(crate) fn of_swarm(answer: &GetNetworkResponse, local: Option<&NetworkView>)
     Network {
         containers: local.map(containers),
         peers: Some(peers.collect()),
-        ..listed(&answer.network.clone().unwrap_or_default())
+        ..from_swarm_network(&answer.network.clone().unwrap_or_default())
     }
 }

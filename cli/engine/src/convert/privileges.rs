@@ -8,42 +8,42 @@ use crate::ErrorKind;
 use crate::convert::container::config::security_option;
 use crate::docker::blob::Data;
 use crate::docker::privileges::{AppArmor, Privileges, Seccomp, SelinuxContext};
-use crate::docker::{refuse, refuse_all};
+use crate::docker::{reject_if_set, reject_unknown_fields};
 use crate::error::{Error, Result};
 
 /// Merges both forms of the request into security options.
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for what cannot be, [`ErrorKind::NotSupported`] for what is another system's.
-pub(crate) fn options(given: &[String], privileges: Option<&Privileges>) -> Result<Vec<String>> {
+pub(crate) fn to_security_options(given: &[String], privileges: Option<&Privileges>) -> Result<Vec<String>> {
     let mut options = given.iter().map(|option| security_option(option)).collect::<Result<Vec<_>>>()?;
     let Some(Privileges { credential_spec, selinux_context, seccomp, apparmor, no_new_privileges, other }) = privileges
     else {
-        return Ok(settled(options));
+        return Ok(normalize_options(options));
     };
-    refuse_all(other)?;
-    refuse("CredentialSpec", credential_spec).map_err(|_| {
+    reject_unknown_fields(other)?;
+    reject_if_set("CredentialSpec", credential_spec).map_err(|_| {
         let words = "CredentialSpec is not supported: it is for containers of Windows";
         Error::new(ErrorKind::NotSupported, words)
     })?;
-    options.extend(selinux_context.iter().flat_map(labels));
-    options.extend(seccomp.as_ref().map(calls).transpose()?.flatten());
+    options.extend(selinux_context.iter().flat_map(selinux_options));
+    options.extend(seccomp.as_ref().map(seccomp_option).transpose()?.flatten());
     match apparmor.as_ref().map_or("", |apparmor| &apparmor.mode) {
         "" | "default" => {}
         "disabled" => options.push("apparmor=unconfined".to_owned()),
-        mode => return Err(invalid("AppArmor", mode, "default and disabled")),
+        mode => return Err(invalid_mode("AppArmor", mode, "default and disabled")),
     }
     if *no_new_privileges == Some(true) {
         options.push("no-new-privileges".to_owned());
     }
-    Ok(settled(options))
+    Ok(normalize_options(options))
 }
 
-fn invalid(what: &str, mode: &str, known: &str) -> Error {
+fn invalid_mode(what: &str, mode: &str, known: &str) -> Error {
     Error::bad_argument(format!("invalid {what} mode {mode:?}, only {known} are supported"))
 }
 
-fn labels(context: &SelinuxContext) -> Vec<String> {
+fn selinux_options(context: &SelinuxContext) -> Vec<String> {
     if context.disable {
         return vec!["label=disable".to_owned()];
     }
@@ -52,7 +52,7 @@ fn labels(context: &SelinuxContext) -> Vec<String> {
     given.map(|(part, value)| format!("label={part}:{value}")).collect()
 }
 
-fn calls(seccomp: &Seccomp) -> Result<Option<String>> {
+fn seccomp_option(seccomp: &Seccomp) -> Result<Option<String>> {
     match (seccomp.mode.as_str(), seccomp.profile.as_ref().filter(|Data(profile)| !profile.is_empty())) {
         ("" | "default", None) => Ok(None),
         ("unconfined", None) => Ok(Some("seccomp=unconfined".to_owned())),
@@ -63,12 +63,12 @@ fn calls(seccomp: &Seccomp) -> Result<Option<String>> {
         ("" | "default" | "unconfined", Some(_)) => {
             Err(Error::bad_argument("a Seccomp profile is for the mode custom only"))
         }
-        (mode, _) => Err(invalid("Seccomp", mode, "default, unconfined and custom")),
+        (mode, _) => Err(invalid_mode("Seccomp", mode, "default, unconfined and custom")),
     }
 }
 
 /// Sorts the options and normalises their spelling. Of two with the same key, the last wins.
-pub(crate) fn settled(options: Vec<String>) -> Vec<String> {
+pub(crate) fn normalize_options(options: Vec<String>) -> Vec<String> {
     let about = |option: &str| {
         let end = if option.starts_with("label=") { ':' } else { '=' };
         option.split_once(end).map_or(option, |(about, _)| about).to_owned()
@@ -82,26 +82,26 @@ pub(crate) fn settled(options: Vec<String>) -> Vec<String> {
 }
 
 /// Splits the options into Docker's `Privileges` and those that it has no field for.
-pub(crate) fn told(options: &[String]) -> (Option<Privileges>, Vec<String>) {
+pub(crate) fn to_docker_privileges(options: &[String]) -> (Option<Privileges>, Vec<String>) {
     let mut told = Privileges::default();
-    let others = options.iter().filter(|option| !tell(&mut told, option)).cloned().collect();
+    let others = options.iter().filter(|option| !set_privilege(&mut told, option)).cloned().collect();
     ((told != Privileges::default()).then_some(told), others)
 }
 
-fn tell(told: &mut Privileges, option: &str) -> bool {
+fn set_privilege(told: &mut Privileges, option: &str) -> bool {
     let seccomp = |mode: &str, profile| Some(Seccomp { mode: mode.to_owned(), profile });
     match option.split_once('=').unwrap_or((option, "")) {
         ("no-new-privileges", "") => told.no_new_privileges = Some(true),
         ("apparmor", "unconfined") => told.apparmor = Some(AppArmor { mode: "disabled".to_owned() }),
         ("seccomp", "unconfined") => told.seccomp = seccomp("unconfined", None),
         ("seccomp", profile) if profile != "builtin" => told.seccomp = seccomp("custom", Some(Data(profile.into()))),
-        ("label", label) => return tell_label(&mut told.selinux_context, label),
+        ("label", label) => return set_selinux_label(&mut told.selinux_context, label),
         _ => return false,
     }
     true
 }
 
-fn tell_label(context: &mut Option<SelinuxContext>, label: &str) -> bool {
+fn set_selinux_label(context: &mut Option<SelinuxContext>, label: &str) -> bool {
     let (part, value) = label.split_once(':').unwrap_or((label, ""));
     let told = context.clone().unwrap_or_default();
     let value = value.to_owned();
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     fn read(privileges: Value) -> Result<Vec<String>> {
-        options(&[], Some(&serde_json::from_value(privileges).unwrap()))
+        to_security_options(&[], Some(&serde_json::from_value(privileges).unwrap()))
     }
 
     #[test]
@@ -137,7 +137,7 @@ mod tests {
         let expected =
             ["apparmor=unconfined", "label=level:s0:c1,c2", "label=type:svirt_lxc_net_t", "no-new-privileges"];
         assert_eq!((&options[..4], &options[4..]), (&expected.map(str::to_owned)[..], &["seccomp={}".to_owned()][..]));
-        let (told, others) = told(&options);
+        let (told, others) = to_docker_privileges(&options);
         assert_eq!((serde_json::to_value(told).unwrap(), others), (asked, Vec::new()));
         let usual = json!({"CredentialSpec": null, "Seccomp": {"Mode": "default"}, "NoNewPrivileges": false});
         assert_eq!(read(usual).unwrap(), Vec::<String>::new());
@@ -146,10 +146,10 @@ mod tests {
     #[test]
     fn what_docker_has_no_word_for_stays_an_option() {
         let given = ["systempaths=unconfined", "seccomp=builtin", "label:disable", "no-new-privileges:true"];
-        let options = options(&given.map(str::to_owned), None).unwrap();
-        let (told, others) = told(&options);
+        let options = to_security_options(&given.map(str::to_owned), None).unwrap();
+        let (told, others) = to_docker_privileges(&options);
         assert_eq!(others, ["seccomp=builtin", "systempaths=unconfined"]);
-        assert_eq!(super::options(&others, told.as_ref()).unwrap(), options);
+        assert_eq!(super::to_security_options(&others, told.as_ref()).unwrap(), options);
     }
 
     #[test]

@@ -149,13 +149,13 @@ impl RequestForm {
 }
 
 pub(crate) fn encode(requested: &ServiceSpec, spec: &api::ServiceSpec) -> String {
-    let form = RequestForm::new(requested, &service_to_docker::spec(Some(spec)));
+    let form = RequestForm::new(requested, &service_to_docker::to_docker_spec(Some(spec)));
     if form == RequestForm::default() { String::new() } else { serde_json::to_string(&form).unwrap_or_default() }
 }
 
 /// The spec as its client wrote it; the normalised one if nothing was recorded.
 pub(crate) fn as_requested(spec: Option<&api::ServiceSpec>) -> ServiceSpec {
-    let mut shown = service_to_docker::spec(spec);
+    let mut shown = service_to_docker::to_docker_spec(spec);
     if let Some(form) = spec.and_then(|spec| serde_json::from_str::<RequestForm>(&spec.request_form).ok()) {
         form.apply(&mut shown);
     }
@@ -179,7 +179,7 @@ mod tests {
     fn a_later_edit_shows_a_part_that_was_omitted() {
         let requested: ServiceSpec =
             serde_json::from_value(json!({"TaskTemplate": {"ContainerSpec": {"Image": "a"}}})).unwrap();
-        let mut spec = service_from_docker::spec(&requested).unwrap();
+        let mut spec = service_from_docker::to_proto_spec(&requested).unwrap();
         spec.request_form = encode(&requested, &spec);
         assert_eq!(as_requested(Some(&spec)).task_template.resources, None);
 

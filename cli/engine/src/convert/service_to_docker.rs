@@ -1,4 +1,4 @@
-//! Converts the swarm's services and tasks to Docker's JSON. [`super::request`] does the reverse.
+//! Converts the swarm's services and tasks to Docker's JSON. [`super::service_from_docker`] does the reverse.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use skep_cluster::api::{
 };
 use skep_cluster::model::{GRACE_DEFAULT_NS, MONITOR_DEFAULT_NS, RESTART_DELAY_MAX_DEFAULT_NS, Task as ModelTask};
 
-use super::enum_names::{MASQUERADE, Word};
+use super::enum_names::{EnumName, MASQUERADE};
 use super::{generic_resources, privileges};
 use crate::convert::RUNTIME;
 use crate::convert::request_form::as_requested;
@@ -55,31 +55,31 @@ fn unless_default<T: Default + PartialEq>(value: T) -> Option<T> {
     (value != T::default()).then_some(value)
 }
 
-fn time(nanoseconds: i64) -> String {
+fn format_time(nanoseconds: i64) -> String {
     rfc3339(timestamp(nanoseconds))
 }
 
 /// A service; with the counts of its tasks where they were asked for.
-pub(crate) fn service(service: &Service, counts: Option<ServiceCounts>) -> docker::Service {
+pub(crate) fn to_docker_service(service: &Service, counts: Option<ServiceCounts>) -> docker::Service {
     let meta = service.meta.unwrap_or_default();
     let status = service.update_status.as_ref().filter(|status| status.state() != UpdateState::Unknown);
     let spec = as_requested(service.spec.as_ref());
-    let mut endpoint = endpoint(service);
+    let mut endpoint = to_docker_endpoint(service);
     if spec.endpoint_spec.is_none() && endpoint.virtual_ips.is_none() {
         endpoint.spec = docker::EndpointSpec::default();
     }
     docker::Service {
         id: service.id.clone(),
         version: docker::Version { index: meta.version },
-        created_at: time(meta.created_at_ns),
-        updated_at: time(meta.updated_at_ns),
+        created_at: format_time(meta.created_at_ns),
+        updated_at: format_time(meta.updated_at_ns),
         spec,
         previous_spec: service.previous_spec.as_ref().map(|previous| as_requested(Some(previous))),
         endpoint,
         update_status: status.map(|status| docker::UpdateStatus {
             state: Some(status.state().word().to_owned()),
-            started_at: Some(time(status.started_at_ns)),
-            completed_at: (status.completed_at_ns != 0).then(|| time(status.completed_at_ns)),
+            started_at: Some(format_time(status.started_at_ns)),
+            completed_at: (status.completed_at_ns != 0).then(|| format_time(status.completed_at_ns)),
             message: Some(status.message.clone()),
         }),
         service_status: counts.map(|counts| docker::ServiceStatus {
@@ -89,13 +89,13 @@ pub(crate) fn service(service: &Service, counts: Option<ServiceCounts>) -> docke
         }),
         job_status: service.job_status.map(|status| docker::JobStatus {
             job_iteration: docker::Version { index: status.iteration },
-            last_execution: (status.last_execution_ns != 0).then(|| time(status.last_execution_ns)),
-            next_execution: (status.next_execution_ns != 0).then(|| time(status.next_execution_ns)),
+            last_execution: (status.last_execution_ns != 0).then(|| format_time(status.last_execution_ns)),
+            next_execution: (status.next_execution_ns != 0).then(|| format_time(status.next_execution_ns)),
             runs: None,
         }),
         autoscale_status: service.autoscale.map(|status| docker::AutoscaleStatus {
             replicas: status.replicas,
-            changed_at: (status.changed_at_ns != 0).then(|| time(status.changed_at_ns)),
+            changed_at: (status.changed_at_ns != 0).then(|| format_time(status.changed_at_ns)),
             cpu_percent: status.cpu_percent,
             memory_percent: status.memory_percent,
         }),
@@ -104,18 +104,18 @@ pub(crate) fn service(service: &Service, counts: Option<ServiceCounts>) -> docke
 }
 
 /// A run of a job that the clock starts.
-pub(crate) fn run(run: &JobRun) -> docker::JobRun {
+pub(crate) fn to_docker_job_run(run: &JobRun) -> docker::JobRun {
     docker::JobRun {
         iteration: run.iteration,
         state: run.state().word().to_owned(),
-        started_at: time(run.started_ns),
-        ended_at: (run.ended_ns != 0).then(|| time(run.ended_ns)),
+        started_at: format_time(run.started_ns),
+        ended_at: (run.ended_ns != 0).then(|| format_time(run.ended_ns)),
         err: run.err.clone().unless_empty(),
     }
 }
 
 /// What is asked of a service.
-pub(crate) fn spec(spec: Option<&ServiceSpec>) -> docker::ServiceSpec {
+pub(crate) fn to_docker_spec(spec: Option<&ServiceSpec>) -> docker::ServiceSpec {
     let spec = spec.cloned().unwrap_or_default();
     let annotations = spec.annotations.unwrap_or_default();
     let mode = match spec.mode {
@@ -140,16 +140,16 @@ pub(crate) fn spec(spec: Option<&ServiceSpec>) -> docker::ServiceSpec {
     docker::ServiceSpec {
         name: Some(annotations.name),
         labels: Some(annotations.labels),
-        task_template: task_spec(&spec.task.unwrap_or_default()),
+        task_template: to_docker_task_spec(&spec.task.unwrap_or_default()),
         mode,
-        update_config: spec.update.as_ref().map(update_config),
-        rollback_config: spec.rollback.as_ref().map(update_config),
+        update_config: spec.update.as_ref().map(to_docker_update_config),
+        rollback_config: spec.rollback.as_ref().map(to_docker_update_config),
         networks: None,
         endpoint_spec: Some(docker::EndpointSpec {
             mode: Some(endpoint.mode().word().to_owned()),
-            balance: balance(&endpoint),
+            balance: balance_name(&endpoint),
             idle_timeout: endpoint.idle_timeout_ns.unless_empty(),
-            ports: ports(&endpoint.ports).unless_empty(),
+            ports: to_docker_ports(&endpoint.ports).unless_empty(),
         }),
         schedule: spec.schedule.as_ref().map(|schedule| docker::Schedule {
             cron: Some(schedule.cron.clone()),
@@ -166,18 +166,18 @@ pub(crate) fn spec(spec: Option<&ServiceSpec>) -> docker::ServiceSpec {
         rebalance: spec.rebalance.then_some(true),
         rebalance_parallelism: spec.rebalance_parallelism.unless_empty(),
         volume_affinity: spec.volume_affinity.then_some(true),
-        after: spec.after.iter().map(dependency).collect::<Vec<_>>().unless_empty(),
+        after: spec.after.iter().map(to_docker_dependency).collect::<Vec<_>>().unless_empty(),
         other: Map::new(),
     }
 }
 
-fn dependency(before: &Dependency) -> docker::Dependency {
+fn to_docker_dependency(before: &Dependency) -> docker::Dependency {
     docker::Dependency { service: before.service.clone(), condition: Some(before.condition().word().to_owned()) }
 }
 
-fn task_spec(task: &TaskSpec) -> docker::TaskSpec {
+fn to_docker_task_spec(task: &TaskSpec) -> docker::TaskSpec {
     let requirements = task.resources.clone().unwrap_or_default();
-    let mut limits = amounts(requirements.limits.as_ref());
+    let mut limits = to_docker_amounts(requirements.limits.as_ref());
     limits.pids = requirements.limit_pids.unless_empty();
     let networks: Vec<docker::NetworkAttachmentConfig> = task
         .networks
@@ -190,15 +190,15 @@ fn task_spec(task: &TaskSpec) -> docker::TaskSpec {
         })
         .collect();
     docker::TaskSpec {
-        container_spec: Some(container(&task.container.clone().unwrap_or_default())),
+        container_spec: Some(to_docker_container(&task.container.clone().unwrap_or_default())),
         resources: Some(docker::ResourceRequirements {
             limits: Some(limits),
-            reservations: Some(amounts(requirements.reservations.as_ref())),
+            reservations: Some(to_docker_amounts(requirements.reservations.as_ref())),
             swap_bytes: requirements.swap_bytes,
             memory_swappiness: requirements.memory_swappiness,
         }),
-        restart_policy: task.restart.as_ref().and_then(restart_policy),
-        placement: Some(placement(task)),
+        restart_policy: task.restart.as_ref().and_then(to_docker_restart_policy),
+        placement: Some(to_docker_placement(task)),
         networks: networks.unless_empty(),
         log_driver: task
             .log_driver
@@ -213,7 +213,7 @@ fn task_spec(task: &TaskSpec) -> docker::TaskSpec {
 }
 
 /// The restart policy as requested, without the default maximum delay that every service gets.
-fn restart_policy(policy: &RestartPolicy) -> Option<docker::RestartPolicy> {
+fn to_docker_restart_policy(policy: &RestartPolicy) -> Option<docker::RestartPolicy> {
     let delay_max_ns = policy.delay_max_ns.filter(|delay| *delay != RESTART_DELAY_MAX_DEFAULT_NS);
     let asked = RestartPolicy { delay_max_ns, ..*policy };
     (asked != RestartPolicy::default()).then(|| docker::RestartPolicy {
@@ -225,7 +225,7 @@ fn restart_policy(policy: &RestartPolicy) -> Option<docker::RestartPolicy> {
     })
 }
 
-fn placement(task: &TaskSpec) -> docker::Placement {
+fn to_docker_placement(task: &TaskSpec) -> docker::Placement {
     let placement = task.placement.clone().unwrap_or_default();
     let spread = |descriptor: &String| docker::Preference {
         spread: Some(docker::Spread { spread_descriptor: descriptor.clone() }),
@@ -248,23 +248,23 @@ fn placement(task: &TaskSpec) -> docker::Placement {
     }
 }
 
-fn amounts(resources: Option<&Resources>) -> docker::Amounts {
+fn to_docker_amounts(resources: Option<&Resources>) -> docker::Amounts {
     let resources = resources.cloned().unwrap_or_default();
     docker::Amounts {
         nano_cpus: resources.nano_cpus.unless_empty(),
         memory_bytes: resources.memory_bytes.unless_empty(),
-        generic_resources: generic_resources::shown(&resources),
+        generic_resources: generic_resources::to_docker_list(&resources),
         ..docker::Amounts::default()
     }
 }
 
-fn container(spec: &ContainerSpec) -> docker::ContainerSpec {
+fn to_docker_container(spec: &ContainerSpec) -> docker::ContainerSpec {
     let ulimits = spec.ulimits.iter().map(|limit| docker::Ulimit {
         name: Some(limit.name.clone()),
         hard: Some(limit.hard),
         soft: Some(limit.soft),
     });
-    let (privileges, security_opt) = privileges::told(&spec.security_opt);
+    let (privileges, security_opt) = privileges::to_docker_privileges(&spec.security_opt);
     docker::ContainerSpec {
         image: Some(spec.image.clone()),
         labels: spec.labels.clone().unless_empty(),
@@ -280,7 +280,7 @@ fn container(spec: &ContainerSpec) -> docker::ContainerSpec {
         tty: spec.tty.unless_empty(),
         open_stdin: spec.open_stdin.unless_empty(),
         read_only: spec.read_only.unless_empty(),
-        mounts: spec.mounts.iter().map(mount).collect::<Vec<_>>().unless_empty(),
+        mounts: spec.mounts.iter().map(to_docker_mount).collect::<Vec<_>>().unless_empty(),
         stop_grace_period: Some(spec.stop_grace_period_ns.unwrap_or(GRACE_DEFAULT_NS)),
         healthcheck: spec.health_check.as_ref().map(|check| HealthConfig {
             test: check.test.clone().unless_empty(),
@@ -296,8 +296,8 @@ fn container(spec: &ContainerSpec) -> docker::ContainerSpec {
             search: spec.dns_search.clone().unless_empty(),
             options: spec.dns_options.clone().unless_empty(),
         }),
-        secrets: files(BlobKind::Secret, &spec.secrets).unless_empty(),
-        configs: files(BlobKind::Config, &spec.configs).unless_empty(),
+        secrets: to_docker_file_references(BlobKind::Secret, &spec.secrets).unless_empty(),
+        configs: to_docker_file_references(BlobKind::Config, &spec.configs).unless_empty(),
         isolation: Some("default".to_owned()),
         sysctls: spec.sysctls.clone().unless_empty(),
         capability_add: spec.cap_add.clone().unless_empty(),
@@ -305,20 +305,20 @@ fn container(spec: &ContainerSpec) -> docker::ContainerSpec {
         ulimits: ulimits.collect::<Vec<_>>().unless_empty(),
         oom_score_adj: spec.oom_score_adj.unless_empty(),
         privileged: spec.privileged.unless_empty(),
-        devices: spec.devices.iter().map(device).collect::<Vec<_>>().unless_empty(),
+        devices: spec.devices.iter().map(to_docker_device).collect::<Vec<_>>().unless_empty(),
         pid_mode: spec.pid_mode.clone().unless_empty(),
         ipc_mode: spec.ipc_mode.clone().unless_empty(),
         userns_mode: spec.userns_mode.clone().unless_empty(),
         shm_size: spec.shm_size_bytes.unless_empty(),
-        post_start: hooks(&spec.post_start).unless_empty(),
-        pre_stop: hooks(&spec.pre_stop).unless_empty(),
+        post_start: to_docker_hooks(&spec.post_start).unless_empty(),
+        pre_stop: to_docker_hooks(&spec.pre_stop).unless_empty(),
         privileges,
         security_opt: security_opt.unless_empty(),
         ..docker::ContainerSpec::default()
     }
 }
 
-fn hooks(hooks: &[Hook]) -> Vec<docker::Hook> {
+fn to_docker_hooks(hooks: &[Hook]) -> Vec<docker::Hook> {
     let hook = |hook: &Hook| docker::Hook {
         cmd: hook.command.clone(),
         env: hook.env.clone(),
@@ -329,7 +329,7 @@ fn hooks(hooks: &[Hook]) -> Vec<docker::Hook> {
     hooks.iter().map(hook).collect()
 }
 
-fn files(kind: BlobKind, references: &[BlobReference]) -> Vec<docker::FileReference> {
+fn to_docker_file_references(kind: BlobKind, references: &[BlobReference]) -> Vec<docker::FileReference> {
     let one = |reference: &BlobReference| {
         let (id, name) = (Some(reference.blob_id.clone()), Some(reference.name.clone()));
         let base = docker::FileReference {
@@ -351,7 +351,7 @@ fn files(kind: BlobKind, references: &[BlobReference]) -> Vec<docker::FileRefere
     references.iter().map(one).collect()
 }
 
-fn device(device: &Device) -> DeviceMapping {
+fn to_docker_device(device: &Device) -> DeviceMapping {
     DeviceMapping {
         path_on_host: device.source.clone(),
         path_in_container: device.target.clone(),
@@ -359,7 +359,7 @@ fn device(device: &Device) -> DeviceMapping {
     }
 }
 
-fn mount(mount: &Mount) -> docker_mount::Mount {
+fn to_docker_mount(mount: &Mount) -> docker_mount::Mount {
     docker_mount::Mount {
         kind: mount.r#type().word().to_owned(),
         source: mount.source.clone(),
@@ -393,7 +393,7 @@ fn mount(mount: &Mount) -> docker_mount::Mount {
     }
 }
 
-pub(crate) fn update_config(config: &UpdateConfig) -> docker::UpdateConfig {
+pub(crate) fn to_docker_update_config(config: &UpdateConfig) -> docker::UpdateConfig {
     docker::UpdateConfig {
         parallelism: Some(config.parallelism),
         delay: config.delay_ns.unless_empty(),
@@ -407,7 +407,7 @@ pub(crate) fn update_config(config: &UpdateConfig) -> docker::UpdateConfig {
     }
 }
 
-fn ports(ports: &[PortConfig]) -> Vec<docker::PortConfig> {
+fn to_docker_ports(ports: &[PortConfig]) -> Vec<docker::PortConfig> {
     let one = |port: &PortConfig| docker::PortConfig {
         name: port.name.clone().unless_empty(),
         protocol: Some(port.protocol().word().to_owned()),
@@ -421,11 +421,11 @@ fn ports(ports: &[PortConfig]) -> Vec<docker::PortConfig> {
 }
 
 /// The name of the balancing method; `None` for the default, which is Docker's.
-fn balance(endpoint: &EndpointSpec) -> Option<String> {
+fn balance_name(endpoint: &EndpointSpec) -> Option<String> {
     unless_default(endpoint.balance()).map(|balance| balance.word().to_owned())
 }
 
-fn endpoint(service: &Service) -> docker::Endpoint {
+fn to_docker_endpoint(service: &Service) -> docker::Endpoint {
     let endpoint = service.endpoint.clone().unwrap_or_default();
     let wanted = service.spec.as_ref().and_then(|spec| spec.endpoint.clone()).unwrap_or_default();
     let address = |vip: &skep_cluster::api::VirtualIp| docker::VirtualIp {
@@ -435,20 +435,20 @@ fn endpoint(service: &Service) -> docker::Endpoint {
     docker::Endpoint {
         spec: docker::EndpointSpec {
             mode: Some(wanted.mode().word().to_owned()),
-            balance: balance(&wanted),
+            balance: balance_name(&wanted),
             idle_timeout: wanted.idle_timeout_ns.unless_empty(),
-            ports: ports(&wanted.ports).unless_empty(),
+            ports: to_docker_ports(&wanted.ports).unless_empty(),
         },
-        ports: ports(&endpoint.ports).unless_empty(),
+        ports: to_docker_ports(&endpoint.ports).unless_empty(),
         virtual_ips: endpoint.virtual_ips.iter().map(address).collect::<Vec<_>>().unless_empty(),
         kept_ports: None,
     }
 }
 
 /// A published port that a node leaves to one of its own processes.
-pub(crate) fn kept_port(kept: &KeptPort) -> docker::KeptPort {
+pub(crate) fn to_docker_kept_port(kept: &KeptPort) -> docker::ConflictingPort {
     let port = kept.port.unwrap_or_default();
-    docker::KeptPort {
+    docker::ConflictingPort {
         node_id: kept.node_id.clone(),
         hostname: kept.hostname.clone(),
         protocol: port.protocol().word().to_owned(),
@@ -459,7 +459,7 @@ pub(crate) fn kept_port(kept: &KeptPort) -> docker::KeptPort {
 /// A network in the format used inside tasks, which differs from that of the network list.
 pub(crate) fn attached_network(network: &Network) -> Map<String, Value> {
     let meta = network.meta.unwrap_or_default();
-    let shown = super::network::listed(network);
+    let shown = super::network::from_swarm_network(network);
     let pools = shown.ipam.config.unwrap_or_default();
     let driver = json!({ "Name": shown.ipam.driver });
     let mut spec = json!({
@@ -477,8 +477,8 @@ pub(crate) fn attached_network(network: &Network) -> Map<String, Value> {
     let fields = [
         ("ID", json!(shown.id)),
         ("Version", json!({ "Index": meta.version })),
-        ("CreatedAt", json!(time(meta.created_at_ns))),
-        ("UpdatedAt", json!(time(meta.updated_at_ns))),
+        ("CreatedAt", json!(format_time(meta.created_at_ns))),
+        ("UpdatedAt", json!(format_time(meta.updated_at_ns))),
         ("Spec", spec),
         ("DriverState", json!({ "Name": shown.driver, "Options": shown.options })),
         ("IPAMOptions", json!({ "Driver": driver, "Configs": pools })),
@@ -487,7 +487,7 @@ pub(crate) fn attached_network(network: &Network) -> Map<String, Value> {
 }
 
 /// A task.
-pub(crate) fn task(task: &Task) -> docker_task::Task {
+pub(crate) fn to_docker_task(task: &Task) -> docker_task::Task {
     let meta = task.meta.unwrap_or_default();
     let status = task.status.clone().unwrap_or_default();
     // The desired state of a job's task is `complete`.
@@ -504,15 +504,15 @@ pub(crate) fn task(task: &Task) -> docker_task::Task {
     docker_task::Task {
         id: task.id.clone(),
         version: docker::Version { index: meta.version },
-        created_at: time(meta.created_at_ns),
-        updated_at: time(meta.updated_at_ns),
+        created_at: format_time(meta.created_at_ns),
+        updated_at: format_time(meta.updated_at_ns),
         labels: Some(BTreeMap::new()),
-        spec: task_spec(&task.spec.clone().unwrap_or_default()),
+        spec: to_docker_task_spec(&task.spec.clone().unwrap_or_default()),
         service_id: Some(task.service_id.clone()),
         slot: task.slot.unless_empty(),
         node_id: task.node_id.clone().unless_empty(),
         status: docker_task::TaskStatus {
-            timestamp: time(status.timestamp_ns),
+            timestamp: format_time(status.timestamp_ns),
             state: Some(status.state().word().to_owned()),
             message: status.message.clone().unless_empty(),
             err: status.err.clone().unless_empty(),
@@ -521,11 +521,11 @@ pub(crate) fn task(task: &Task) -> docker_task::Task {
                 pid: container.pid,
                 exit_code: container.exit_code,
             }),
-            port_status: docker_task::PortStatus { ports: ports(&bound.ports).unless_empty() },
-            next_start: ModelTask::from(task.clone()).crash_loop_until_ns().map(time),
+            port_status: docker_task::PortStatus { ports: to_docker_ports(&bound.ports).unless_empty() },
+            next_start: ModelTask::from(task.clone()).crash_loop_until_ns().map(format_time),
             waits_for: task.waits_for.clone().unless_empty().or_else(|| task.waits_out.clone().unless_empty()),
         },
-        generic_resources: task.assigned_resources.as_ref().and_then(generic_resources::shown),
+        generic_resources: task.assigned_resources.as_ref().and_then(generic_resources::to_docker_list),
         desired_state: Some(desired.word().to_owned()),
         networks_attachments: task.networks.iter().map(attachment).collect::<Vec<_>>().unless_empty(),
         job_iteration: task.job_iteration.map(|index| docker::Version { index }),

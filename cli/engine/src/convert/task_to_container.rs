@@ -15,7 +15,7 @@ use skep_runtime::config::{
     MountSpec, NetworkMode, RestartPolicy, Ulimit,
 };
 
-use super::template::Facts;
+use super::template::TemplateContext;
 
 use crate::convert::container::networks::interface_options;
 use crate::{mount, ports};
@@ -31,12 +31,12 @@ pub(crate) fn name(task: &Task) -> String {
 }
 
 /// The container of a task; `assigned` tells what this node knows of a network.
-pub(crate) fn config(
+pub(crate) fn container_config(
     task: &Task,
     hostname: &str,
-    assigned: impl Fn(&str) -> Option<Assigned>,
+    assigned: impl Fn(&str) -> Option<AssignedNetworkInfo>,
 ) -> Result<ContainerConfig, ExecutorError> {
-    let facts = Facts::new(task, hostname);
+    let facts = TemplateContext::new(task, hostname);
     let (spec, container) = (&task.spec, &task.spec.container);
     let (network, endpoints) = networks(task, assigned)?;
     let mut config = ContainerConfig {
@@ -45,9 +45,9 @@ pub(crate) fn config(
         cmd: container.args.clone(),
         entrypoint: (!container.command.is_empty()).then(|| container.command.clone()),
         env: container.env.iter().map(|variable| facts.expand(variable)).collect::<Result<_, _>>()?,
-        working_dir: given(&container.dir),
-        user: given(&container.user),
-        hostname: given(&facts.expand(&container.hostname)?),
+        working_dir: non_empty(&container.dir),
+        user: non_empty(&container.user),
+        hostname: non_empty(&facts.expand(&container.hostname)?),
         init: container.init.then_some(true),
         tty: container.tty,
         stdin_open: container.open_stdin,
@@ -64,7 +64,7 @@ pub(crate) fn config(
         cap_drop: container.cap_drop.clone(),
         read_only: container.read_only,
         health: container.health_check.as_ref().map(health_check),
-        stop_signal: given(&container.stop_signal),
+        stop_signal: non_empty(&container.stop_signal),
         stop_timeout: Some(grace_seconds(container)),
         ulimits: container.ulimits.iter().map(ulimit).collect(),
         sysctls: container.sysctls.clone(),
@@ -114,13 +114,13 @@ fn resource_variables(given: &Resources) -> Vec<String> {
     named.chain(given.generic.iter().map(|(kind, count)| variable(kind, count.to_string()))).collect()
 }
 
-fn given(text: &str) -> Option<String> {
+fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
 fn networks(
     task: &Task,
-    assigned: impl Fn(&str) -> Option<Assigned>,
+    assigned: impl Fn(&str) -> Option<AssignedNetworkInfo>,
 ) -> Result<(NetworkMode, Vec<EndpointConfig>), ExecutorError> {
     let targets = task.spec.networks.iter().map(|network| network.target.as_str());
     match targets.into_iter().find(|target| matches!(*target, "host" | "none")) {
@@ -207,7 +207,7 @@ fn host_ports(task: &Task) -> Vec<PortMapping> {
     task.endpoint.ports.iter().filter(|port| port.publish_mode == PublishMode::Host).filter_map(mapping).collect()
 }
 
-fn mounts(container: &ContainerSpec, facts: &Facts) -> Result<Vec<MountSpec>, ExecutorError> {
+fn mounts(container: &ContainerSpec, facts: &TemplateContext) -> Result<Vec<MountSpec>, ExecutorError> {
     let one = |given: &Mount| {
         let mut spec = mount::from_api(given);
         spec.source = facts.expand(&spec.source)?;
@@ -222,7 +222,7 @@ fn mounts(container: &ContainerSpec, facts: &Facts) -> Result<Vec<MountSpec>, Ex
 
 /// The images whose files a task's container has, beside its own.
 pub(crate) fn mounted_images(task: &Task, hostname: &str) -> Result<Vec<String>, ExecutorError> {
-    let facts = Facts::new(task, hostname);
+    let facts = TemplateContext::new(task, hostname);
     let mounted = task.spec.container.mounts.iter().filter(|mount| mount.r#type() == MountType::Image);
     mounted.map(|mount| facts.expand(&mount.source)).collect()
 }
@@ -318,7 +318,7 @@ fn extra_host(line: &str) -> Option<String> {
 
 /// What a task's container has to know of a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Assigned {
+pub(crate) struct AssignedNetworkInfo {
     pub(crate) name: String,
     pub(crate) ingress: bool,
     /// No overlay: this machine gives out its addresses.
@@ -376,13 +376,13 @@ mod tests {
         }
     }
 
-    fn known(id: &str) -> Option<Assigned> {
-        Some(Assigned { name: format!("{id}-net"), ingress: id == "ing", own: false })
+    fn known(id: &str) -> Option<AssignedNetworkInfo> {
+        Some(AssignedNetworkInfo { name: format!("{id}-net"), ingress: id == "ing", own: false })
     }
 
     #[test]
     fn a_task_becomes_a_container() {
-        let config = config(&task(), "host1", known).unwrap();
+        let config = container_config(&task(), "host1", known).unwrap();
         assert_eq!(config.name.as_deref(), Some("web.3.t1"));
         assert_eq!(config.env, ["WHO=host1"]);
         assert_eq!(config.extra_hosts, ["db:10.0.0.1"]);
@@ -408,7 +408,7 @@ mod tests {
         let driver_opts = options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         task.spec.networks =
             vec![NetworkAttachmentSpec { target: "app".into(), driver_opts, ..NetworkAttachmentSpec::default() }];
-        let endpoints = config(&task, "host1", known).unwrap().endpoints;
+        let endpoints = container_config(&task, "host1", known).unwrap().endpoints;
         assert_eq!((endpoints[0].interface.as_deref(), endpoints[1].interface.as_deref()), (Some("lan0"), None));
         assert_eq!(endpoints[0].sysctls["net.ipv4.conf.IFNAME.forwarding"], "1");
     }
@@ -446,7 +446,7 @@ mod tests {
 
     #[test]
     fn a_network_that_is_not_here_yet_is_waited_for() {
-        assert!(config(&task(), "host1", |_| None).unwrap_err().is_retryable());
+        assert!(container_config(&task(), "host1", |_| None).unwrap_err().is_retryable());
     }
 
     #[test]
@@ -454,6 +454,6 @@ mod tests {
         let mut task = task();
         let network = NetworkAttachmentSpec { target: "host".into(), ..NetworkAttachmentSpec::default() };
         task.spec.networks = vec![network];
-        assert_eq!(config(&task, "host1", known).unwrap().network, NetworkMode::Host);
+        assert_eq!(container_config(&task, "host1", known).unwrap().network, NetworkMode::Host);
     }
 }

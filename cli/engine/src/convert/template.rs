@@ -13,12 +13,12 @@ use crate::template::{self, Compiled, Lookup};
 const MADE_BYTES_MAX: usize = 64 << 20;
 
 /// The data available to one task's templates, and the number of bytes rendered so far.
-pub(crate) struct Facts {
+pub(crate) struct TemplateContext {
     named: Value,
     made: AtomicUsize,
 }
 
-impl Facts {
+impl TemplateContext {
     /// Of a task on the node with this host name.
     pub(crate) fn new(task: &Task, hostname: &str) -> Self {
         Self { named: task.template_facts(hostname, std::env::consts::ARCH), made: AtomicUsize::new(0) }
@@ -44,14 +44,19 @@ impl Facts {
 
     /// What the files of a task's secrets and configs hold, in the order of [`blob_references`], or why a template cannot be
     /// expanded. **No error shows what a secret holds**, nor what was made of one.
-    pub(crate) fn contents(&self, task: &Task, blobs: &[Arc<AssignedBlob>]) -> Vec<Result<Vec<u8>, ExecutorError>> {
+    pub(crate) fn render_blobs(&self, task: &Task, blobs: &[Arc<AssignedBlob>]) -> Vec<Result<Vec<u8>, ExecutorError>> {
         blobs
             .iter()
-            .map(|blob| if blob.is_template { self.filled(task, blob, blobs) } else { Ok(blob.data.to_vec()) })
+            .map(|blob| if blob.is_template { self.render_blob(task, blob, blobs) } else { Ok(blob.data.to_vec()) })
             .collect()
     }
 
-    fn filled(&self, task: &Task, blob: &AssignedBlob, all: &[Arc<AssignedBlob>]) -> Result<Vec<u8>, ExecutorError> {
+    fn render_blob(
+        &self,
+        task: &Task,
+        blob: &AssignedBlob,
+        all: &[Arc<AssignedBlob>],
+    ) -> Result<Vec<u8>, ExecutorError> {
         let is_open = blob.kind() == BlobKind::Config;
         let failed = |words: Option<&str>| {
             let words = words.filter(|_| is_open).map(|words| format!(": {words}")).unwrap_or_default();
@@ -74,8 +79,8 @@ impl Facts {
         };
         let [secret, config, env] = LOOKUPS;
         let lookups = vec![
-            lookup(secret, texts(task, all, BlobKind::Secret)),
-            lookup(config, texts(task, all, BlobKind::Config)),
+            lookup(secret, text_blobs_by_target(task, all, BlobKind::Secret)),
+            lookup(config, text_blobs_by_target(task, all, BlobKind::Config)),
             lookup(env, self.variables(task)?),
         ];
         let template = template::compile_with(text, lookups).map_err(|words| failed(Some(&words)))?;
@@ -107,7 +112,7 @@ fn not_found(kind: &str, target: &str, template: &str) -> String {
 }
 
 /// A task's secrets or configs by target. Only text ones, since binary data cannot be part of a template.
-fn texts(task: &Task, blobs: &[Arc<AssignedBlob>], wanted: BlobKind) -> Vec<(String, String)> {
+fn text_blobs_by_target(task: &Task, blobs: &[Arc<AssignedBlob>], wanted: BlobKind) -> Vec<(String, String)> {
     let all = blob_references(&task.spec.container).zip(blobs).filter(|((kind, _), _)| *kind == wanted);
     let text = |((_, reference), blob): ((BlobKind, &BlobReference), &Arc<AssignedBlob>)| {
         Some((reference.target.clone(), String::from_utf8(blob.data.to_vec()).ok()?))
@@ -133,7 +138,7 @@ mod tests {
             service_annotations: Annotations { name: "web".to_owned(), ..Annotations::default() },
             ..Task::default()
         };
-        let facts = Facts::new(&task, "host1");
+        let facts = TemplateContext::new(&task, "host1");
         assert_eq!(facts.expand("{{.Node.Hostname}}-{{.Task.Slot}}").unwrap(), "host1-2");
         assert_eq!(facts.expand("X={{.Task.Name}} {{.Service.Name}}").unwrap(), "X=web.2.t1 web");
         assert_eq!(facts.expand("a\\tb").unwrap(), "a\\tb");
@@ -152,7 +157,7 @@ mod tests {
         task.spec.container.secrets = vec![reference("password")];
         task.spec.container.configs = vec![reference("app")];
         task.spec.container.env = vec!["WHO={{.Node.Hostname}}".to_owned()];
-        let facts = Facts::new(&task, "host1");
+        let facts = TemplateContext::new(&task, "host1");
         let blob = |kind: BlobKind, text: &str, is_template| {
             Arc::new(AssignedBlob {
                 kind: kind.into(),
@@ -164,7 +169,7 @@ mod tests {
         };
         let app = |text: &str| {
             let blobs = [blob(BlobKind::Secret, "hunter2", false), blob(BlobKind::Config, text, true)];
-            facts.contents(&task, &blobs).remove(1).map(|content| String::from_utf8(content).unwrap())
+            facts.render_blobs(&task, &blobs).remove(1).map(|content| String::from_utf8(content).unwrap())
         };
         let text = r#"{{.Service.Name}}:{{secret "password"}}@{{env "WHO"}}{{env "NONE"}}"#;
         assert_eq!(app(text).unwrap(), "web:hunter2@host1");
@@ -183,7 +188,7 @@ mod tests {
             assert!(!error.contains("hunter2"), "{hostile}: {error}");
         }
         let secret = [blob(BlobKind::Secret, "{{hunter2}}", true), blob(BlobKind::Config, "", false)];
-        let error = facts.contents(&task, &secret).remove(0).unwrap_err().to_string();
+        let error = facts.render_blobs(&task, &secret).remove(0).unwrap_err().to_string();
         assert_eq!(error, "secret it cannot be expanded");
     }
 }

@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 ///
 /// # Errors
 /// The error that a node would report.
-pub(crate) fn check(spec: &ServiceSpec) -> Result<()> {
+pub(crate) fn validate_container_spec(spec: &ServiceSpec) -> Result<()> {
     let mut task = TaskSpec::from(spec.task.clone().unwrap_or_default());
     check_interfaces(&task)?;
     // Networks are looked for where they are known.
@@ -27,8 +27,8 @@ pub(crate) fn check(spec: &ServiceSpec) -> Result<()> {
         spec: task,
         ..Task::default()
     };
-    let config =
-        task_to_container::config(&task, "node", |_| None).map_err(|error| Error::bad_argument(error.to_string()))?;
+    let config = task_to_container::container_config(&task, "node", |_| None)
+        .map_err(|error| Error::bad_argument(error.to_string()))?;
     Ok(config.check()?)
 }
 
@@ -62,7 +62,7 @@ mod tests {
         let labels = [("tier".to_owned(), "web".to_owned())].into();
         let annotations = skep_cluster::api::Annotations { name: "web".to_owned(), labels };
         let spec = ServiceSpec { task: Some(task), annotations: Some(annotations), ..ServiceSpec::default() };
-        check(&spec).map_err(|error| error.to_string())
+        validate_container_spec(&spec).map_err(|error| error.to_string())
     }
 
     #[test]

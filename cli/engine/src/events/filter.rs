@@ -18,7 +18,7 @@ const OPEN_ENDED: [&str; 3] = ["health_status", "exec_create", "exec_start"];
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
-pub(super) fn check(filters: &Filters) -> Result<()> {
+pub(super) fn validate_filters(filters: &Filters) -> Result<()> {
     let known: Vec<&str> = TYPES.into_iter().chain(["event", "label", "scope", "type"]).collect();
     filters.accept(&known)?;
     filters.check("type", &TYPES)?;
@@ -26,7 +26,7 @@ pub(super) fn check(filters: &Filters) -> Result<()> {
 }
 
 /// Whether an event is asked for.
-pub(super) fn wants(filters: &Filters, event: &Message) -> bool {
+pub(super) fn matches_filters(filters: &Filters, event: &Message) -> bool {
     let (id, attributes) = (&event.actor.id, &event.actor.attributes);
     let named = |key: &str| attributes.get(key).map_or("", String::as_str);
     let begins = |wanted: &str| id.starts_with(wanted) || named("name").starts_with(wanted);
@@ -80,8 +80,8 @@ mod tests {
         let pass = |given: &[(&str, &str)]| {
             let mut filters = Filters::default();
             given.iter().for_each(|(key, value)| filters.add(*key, *value));
-            check(&filters).unwrap();
-            (0..events.len()).filter(|index| wants(&filters, &events[*index])).collect::<Vec<_>>()
+            validate_filters(&filters).unwrap();
+            (0..events.len()).filter(|index| matches_filters(&filters, &events[*index])).collect::<Vec<_>>()
         };
         for (filters, passed) in [
             (&[][..], &[0, 1, 2, 3][..]),
@@ -117,7 +117,7 @@ mod tests {
         ] {
             let mut filters = Filters::default();
             filters.add(key, value);
-            assert_eq!(check(&filters).unwrap_err().to_string(), words);
+            assert_eq!(validate_filters(&filters).unwrap_err().to_string(), words);
         }
     }
 }

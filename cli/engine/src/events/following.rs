@@ -6,13 +6,13 @@ use futures::StreamExt;
 use skep_cluster::api::{SwarmEvent, WatchEventsRequest, WatchEventsResponse};
 use skep_cluster::client::{Answers, Client};
 
-use super::News;
+use super::EventItem;
 use crate::convert::event;
 use crate::error::Result;
-use crate::reconnect::ask_again;
+use crate::reconnect::retry_request;
 
 /// A subscription to swarm events. Dropping it cancels the stream.
-pub(super) struct Following {
+pub(super) struct SwarmEventWatch {
     client: Client,
     /// For the next leader, should this one be lost.
     request: WatchEventsRequest,
@@ -20,11 +20,11 @@ pub(super) struct Following {
     answers: Option<Answers<WatchEventsResponse>>,
     /// Events of a batch that is not complete yet.
     past: Vec<SwarmEvent>,
-    ready: VecDeque<News>,
+    ready: VecDeque<EventItem>,
     is_caught_up: bool,
 }
 
-impl Following {
+impl SwarmEventWatch {
     pub(super) fn new(client: Client, request: WatchEventsRequest) -> Self {
         Self { client, request, answers: None, past: Vec::new(), ready: VecDeque::new(), is_caught_up: false }
     }
@@ -33,7 +33,7 @@ impl Following {
     ///
     /// # Errors
     /// What the managers refuse.
-    pub(super) async fn ask(&mut self) -> Result<(), skep_cluster::Error> {
+    pub(super) async fn connect(&mut self) -> Result<(), skep_cluster::Error> {
         self.answers = Some(self.client.watch_events(self.request.clone()).await?);
         Ok(())
     }
@@ -42,8 +42,8 @@ impl Following {
     ///
     /// # Errors
     /// As [`Self::next`].
-    pub(super) async fn past(&mut self) -> Result<Vec<News>> {
-        while !self.is_caught_up && self.hear().await? {}
+    pub(super) async fn read_history(&mut self) -> Result<Vec<EventItem>> {
+        while !self.is_caught_up && self.receive().await? {}
         Ok(self.ready.drain(..).collect())
     }
 
@@ -51,29 +51,29 @@ impl Following {
     ///
     /// # Errors
     /// The managers reject the request, or have no leader for too long. Calling again retries.
-    pub(super) async fn next(&mut self) -> Result<Option<News>> {
+    pub(super) async fn next(&mut self) -> Result<Option<EventItem>> {
         loop {
             if let Some(news) = self.ready.pop_front() {
                 return Ok(Some(news));
             }
-            if !self.hear().await? {
+            if !self.receive().await? {
                 return Ok(None);
             }
         }
     }
 
     /// Waits for a response; false at the end of the stream. Cancel safe.
-    async fn hear(&mut self) -> Result<bool> {
+    async fn receive(&mut self) -> Result<bool> {
         let mut broken = None;
         loop {
             if let Some(error) = broken.take() {
                 self.answers = None;
                 // An incomplete batch is sent again.
                 self.past.clear();
-                self.answers = Some(ask_again(error, || self.client.watch_events(self.request.clone())).await?);
+                self.answers = Some(retry_request(error, || self.client.watch_events(self.request.clone())).await?);
             }
             if self.answers.is_none() {
-                match self.ask().await {
+                match self.connect().await {
                     Err(error) if error.is_retryable() => {
                         broken = Some(error);
                         continue;
@@ -84,7 +84,7 @@ impl Following {
             let Some(answers) = &mut self.answers else { return Ok(false) };
             match answers.next().await {
                 Some(Ok(answer)) => {
-                    self.take(answer);
+                    self.apply_response(answer);
                     return Ok(true);
                 }
                 Some(Err(error)) if error.is_retryable() => broken = Some(error),
@@ -97,7 +97,7 @@ impl Following {
         }
     }
 
-    fn take(&mut self, answer: WatchEventsResponse) {
+    fn apply_response(&mut self, answer: WatchEventsResponse) {
         let WatchEventsResponse { events, version, notice, ids } = answer;
         self.past.extend(events);
         if version == 0 {
@@ -107,8 +107,8 @@ impl Following {
         self.request.after_version = version;
         self.request.refs = ids;
         if !notice.is_empty() {
-            self.ready.push_back(News::Notice(notice));
+            self.ready.push_back(EventItem::Notice(notice));
         }
-        self.ready.extend(self.past.drain(..).flat_map(|event| event::messages(&event)).map(News::Event));
+        self.ready.extend(self.past.drain(..).flat_map(|event| event::to_docker_events(&event)).map(EventItem::Event));
     }
 }

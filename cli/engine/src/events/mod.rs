@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use skep_cluster::api::{EventScope, WatchEventsRequest};
 use skep_runtime::{Event, EventReader, Follow, Read, Subject};
 
-use self::following::Following;
-use crate::blocking::look;
+use self::following::SwarmEventWatch;
+use crate::blocking::blocking_read;
 use crate::client::Swarm;
 use crate::docker::event::{Actor, Message};
 use crate::engine::Engine;
@@ -23,7 +23,7 @@ use crate::streams;
 use crate::time::rfc3339;
 
 /// How long to wait for the managers' past events before continuing without them.
-const PATIENCE: Duration = Duration::from_secs(10);
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Which events are asked for.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -50,26 +50,30 @@ impl ReadEvents {
                 rfc3339(Some(since)),
                 rfc3339(Some(until))
             ))),
-            _ => filter::check(&self.filters),
+            _ => filter::validate_filters(&self.filters),
         }
     }
 
-    fn wants(&self, event: &Message) -> bool {
-        filter::wants(&self.filters, event)
+    fn matches(&self, event: &Message) -> bool {
+        filter::matches_filters(&self.filters, event)
     }
 }
 
 /// An item of the event stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum News {
+pub enum EventItem {
     /// Something happened.
     Event(Message),
     /// Why events are missing from here on, for the user.
     Notice(String),
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `EventItem`")]
+pub type News = EventItem;
+
 /// The event stream, starting with past events in time order. Dropping it cancels the subscription.
-pub type Events = BoxStream<'static, Result<News>>;
+pub type Events = BoxStream<'static, Result<EventItem>>;
 
 impl Engine {
     /// This host's events and, on a manager, those of the swarm's objects. If the swarm's are unavailable, the stream
@@ -79,38 +83,40 @@ impl Engine {
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read, or the journal cannot be.
     pub async fn events(&self, request: ReadEvents) -> Result<Events> {
         let (engine, asked) = (self.clone(), request.clone());
-        let (mut past, reader) = look(move || {
-            let mut reader = engine.journal(&asked)?;
+        let (mut past, reader) = blocking_read(move || {
+            let mut reader = engine.open_event_reader(&asked)?;
             let mut past = Vec::new();
             while let Read::Entry(event) = reader.try_next()? {
-                past.push(News::Event(shape(event)));
+                past.push(EventItem::Event(to_docker_event(event)));
             }
             Ok((past, reader))
         })
         .await?;
-        let here = streams::events(reader).map_ok(|event| News::Event(shape(event)));
-        let swarm = match self.followed(&request).await {
+        let here = streams::events(reader).map_ok(|event| EventItem::Event(to_docker_event(event)));
+        let swarm = match self.watch_swarm_events(&request).await {
             Ok(None) => None,
             Ok(Some(mut following)) => {
-                match tokio::time::timeout(PATIENCE, following.past()).await {
+                match tokio::time::timeout(HISTORY_TIMEOUT, following.read_history()).await {
                     Ok(Ok(events)) => past.extend(events),
-                    Ok(Err(error)) => past.push(missing(&error)),
-                    Err(_) => past.push(News::Notice("swarm events will follow once the managers respond".to_owned())),
+                    Ok(Err(error)) => past.push(missing_events_notice(&error)),
+                    Err(_) => {
+                        past.push(EventItem::Notice("swarm events will follow once the managers respond".to_owned()))
+                    }
                 }
                 Some(following)
             }
             Err(error) => {
-                past.push(missing(&error));
+                past.push(missing_events_notice(&error));
                 None
             }
         };
         past.sort_by_key(|news| match news {
-            News::Event(event) => event.time_nano,
-            News::Notice(_) => 0,
+            EventItem::Event(event) => event.time_nano,
+            EventItem::Notice(_) => 0,
         });
-        let there = stream::iter(swarm).flat_map(to_the_end);
-        let coming = stream::select(here, request.until_its_end(there));
-        Ok(request.narrowed(stream::iter(past.into_iter().map(Ok)).chain(coming)))
+        let there = stream::iter(swarm).flat_map(follow_with_notices);
+        let coming = stream::select(here, request.take_until_deadline(there));
+        Ok(request.filter_events(stream::iter(past.into_iter().map(Ok)).chain(coming)))
     }
 
     /// The blocking form of [`Self::events`], for callers without an async runtime. Yields only this host's events.
@@ -118,23 +124,24 @@ impl Engine {
     /// # Errors
     /// As [`Self::events`].
     pub fn begin_events(&self, request: ReadEvents) -> Result<impl Iterator<Item = Result<Message>> + use<>> {
-        let events = self.journal(&request)?.map(|event| Ok(shape(event?)));
-        Ok(events.filter(move |event| event.as_ref().map_or(true, |event| request.wants(event))))
+        let events = self.open_event_reader(&request)?.map(|event| Ok(to_docker_event(event?)));
+        Ok(events.filter(move |event| event.as_ref().map_or(true, |event| request.matches(event))))
     }
 
-    fn journal(&self, request: &ReadEvents) -> Result<EventReader> {
+    fn open_event_reader(&self, request: &ReadEvents) -> Result<EventReader> {
         request.check()?;
         Ok(self.runtime()?.journal().read(request.since, request.until)?)
     }
 
     /// The swarm's part, if this is a manager.
-    async fn followed(&self, request: &ReadEvents) -> Result<Option<Following>> {
+    async fn watch_swarm_events(&self, request: &ReadEvents) -> Result<Option<SwarmEventWatch>> {
         if !self.is_in_swarm() || !request.filters.any("scope", |scope| scope == "swarm") {
             return Ok(None);
         }
         let swarm = self.swarm().await?;
         let is_manager = swarm.info().await?.control_available;
-        Ok(is_manager.then(|| Following::new(swarm.client().clone(), request.of_swarm(EventScope::Objects, &[]))))
+        Ok(is_manager
+            .then(|| SwarmEventWatch::new(swarm.client().clone(), request.to_watch_request(EventScope::Objects, &[]))))
     }
 }
 
@@ -168,20 +175,20 @@ impl Swarm {
 
     async fn events(&self, scope: EventScope, names: &[String], request: ReadEvents) -> Result<Events> {
         request.check()?;
-        let mut following = Following::new(self.client().clone(), request.of_swarm(scope, names));
-        following.ask().await?;
-        let past = following.past().await?;
+        let mut following = SwarmEventWatch::new(self.client().clone(), request.to_watch_request(scope, names));
+        following.connect().await?;
+        let past = following.read_history().await?;
         let coming = stream::try_unfold(following, async |mut following| {
             Ok(following.next().await?.map(|news| (news, following)))
         });
-        let coming = request.until_its_end(coming);
-        Ok(request.narrowed(stream::iter(past.into_iter().map(Ok)).chain(coming)))
+        let coming = request.take_until_deadline(coming);
+        Ok(request.filter_events(stream::iter(past.into_iter().map(Ok)).chain(coming)))
     }
 }
 
 impl ReadEvents {
     /// What the managers are asked for.
-    fn of_swarm(&self, scope: EventScope, names: &[String]) -> WatchEventsRequest {
+    fn to_watch_request(&self, scope: EventScope, names: &[String]) -> WatchEventsRequest {
         let since = self.since.or(self.until.map(|_| Timestamp::UNIX_EPOCH));
         WatchEventsRequest {
             scope: scope.into(),
@@ -192,7 +199,7 @@ impl ReadEvents {
     }
 
     /// What comes up to the moment at which all is to end.
-    fn until_its_end<T>(&self, coming: impl Stream<Item = T> + Send + 'static) -> BoxStream<'static, T>
+    fn take_until_deadline<T>(&self, coming: impl Stream<Item = T> + Send + 'static) -> BoxStream<'static, T>
     where
         T: Send + 'static,
     {
@@ -202,36 +209,38 @@ impl ReadEvents {
     }
 
     /// Those events that are asked for.
-    fn narrowed(self, all: impl Stream<Item = Result<News>> + Send + 'static) -> Events {
+    fn filter_events(self, all: impl Stream<Item = Result<EventItem>> + Send + 'static) -> Events {
         let until_ns = self.until.map(|until| i64::try_from(until.as_nanosecond().max(0)).unwrap_or(i64::MAX));
-        let wants = move |news: &News| match news {
-            News::Event(event) => until_ns.is_none_or(|until_ns| event.time_nano <= until_ns) && self.wants(event),
-            News::Notice(_) => true,
+        let wants = move |news: &EventItem| match news {
+            EventItem::Event(event) => {
+                until_ns.is_none_or(|until_ns| event.time_nano <= until_ns) && self.matches(event)
+            }
+            EventItem::Notice(_) => true,
         };
         all.try_filter(move |news| std::future::ready(wants(news))).boxed()
     }
 }
 
-fn missing(error: &Error) -> News {
-    News::Notice(format!("swarm events are missing: {}", chain_of(error)))
+fn missing_events_notice(error: &Error) -> EventItem {
+    EventItem::Notice(format!("swarm events are missing: {}", chain_of(error)))
 }
 
 /// Streams the swarm's events, with a notice for each gap, and resumes when there is a leader again.
-fn to_the_end(following: Following) -> impl Stream<Item = Result<News>> + Send {
+fn follow_with_notices(following: SwarmEventWatch) -> impl Stream<Item = Result<EventItem>> + Send {
     stream::unfold(Some((following, false)), async |state| {
         let (mut following, mut is_told) = state?;
         loop {
             match following.next().await {
                 Ok(news) => return Some((Ok(news?), Some((following, false)))),
-                Err(error) if !error.kind().is_retryable() => return Some((Ok(missing(&error)), None)),
-                Err(error) if !is_told => return Some((Ok(missing(&error)), Some((following, true)))),
+                Err(error) if !error.kind().is_retryable() => return Some((Ok(missing_events_notice(&error)), None)),
+                Err(error) if !is_told => return Some((Ok(missing_events_notice(&error)), Some((following, true)))),
                 Err(_) => is_told = true,
             }
         }
     })
 }
 
-fn shape(event: Event) -> Message {
+fn to_docker_event(event: Event) -> Message {
     let Event { time, subject, action, id, attributes } = event;
     let of_old = matches!(subject, Subject::Container | Subject::Image);
     Message {
@@ -272,14 +281,14 @@ mod tests {
             ]),
         };
         let attributes = json!({"image": "nginx", "name": "web"});
-        let written = serde_json::to_string(&shape(event(Subject::Container, "start", "c0", "web"))).unwrap();
+        let written = serde_json::to_string(&to_docker_event(event(Subject::Container, "start", "c0", "web"))).unwrap();
         let expected = concat!(
             r#"{"status":"start","id":"c0","from":"nginx","Type":"container","Action":"start","#,
             r#""Actor":{"ID":"c0","Attributes":{"image":"nginx","name":"web"}},"#,
             r#""scope":"local","time":1700000000,"timeNano":1700000000000000007}"#
         );
         assert_eq!(written, expected);
-        let network = serde_json::to_value(shape(event(Subject::Network, "create", "n0", "web"))).unwrap();
+        let network = serde_json::to_value(to_docker_event(event(Subject::Network, "create", "n0", "web"))).unwrap();
         let actor = json!({"ID": "n0", "Attributes": attributes});
         assert_eq!(
             network,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
-use skep_cluster::executor::{CannotOpen, Controller, ExecutorError, Observed, Opened};
+use skep_cluster::executor::{ContainerObservation, Controller, ExecutorError, OpenedTunnel, TunnelOpenError};
 use skep_cluster::model::{
     AssignedBlob, ContainerHealth, ContainerStatus, LogLine, LogOptions, PREDEFINED_NETWORKS, PortConfig, PublishMode,
     Task, TunnelEnd, blob_references,
@@ -17,28 +17,31 @@ use skep_net::SandboxId;
 use skep_runtime::state::{ContainerState, HealthStatus, Status};
 use skep_runtime::{Error, Runtime, StartOptions, StopOptions, Update};
 
-use super::watch::{self, Watched};
-use super::{Machine, blocking, hooks, logs, of_net, of_runtime, remove, tunnel, waiting};
+use super::watch::{self, DirectoryWatch};
+use super::{
+    ExecutorState, blocking, from_net_error, from_runtime_error, hooks, logs, remove_container, run_on_own_thread,
+    tunnel,
+};
 use crate::convert::task_to_container;
-use crate::convert::template::Facts;
+use crate::convert::template::TemplateContext;
 use crate::host::hostname;
 use crate::ports::api_protocol;
 
 /// How often to poll a shim whose exit cannot be awaited: a killed shim writes nothing.
-const WAIT: Duration = Duration::from_secs(5);
+const SHIM_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a task waits in silence for its networks.
-const NETWORK_PATIENCE: Duration = Duration::from_secs(20);
+const NETWORK_READY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The polling interval when the container cannot be watched.
-const PAUSE: Duration = Duration::from_millis(500);
+const UNWATCHED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The handle of one task's container.
 pub(super) struct TaskController {
-    machine: Arc<Machine>,
+    machine: Arc<ExecutorState>,
     task: Arc<Task>,
     /// Kept between waits, so that nothing that happens in between is missed.
-    watched: tokio::sync::Mutex<Option<Arc<Watched>>>,
+    watched: tokio::sync::Mutex<Option<Arc<DirectoryWatch>>>,
     shim: Arc<Mutex<Shim>>,
     /// Held while the container is created or removed, so that a removal waits for a creation whose future was dropped.
     /// True once the container must not be created.
@@ -55,30 +58,30 @@ struct Shim {
 }
 
 impl TaskController {
-    pub(super) fn new(machine: Arc<Machine>, task: Arc<Task>) -> Self {
+    pub(super) fn new(machine: Arc<ExecutorState>, task: Arc<Task>) -> Self {
         Self { machine, task, watched: tokio::sync::Mutex::default(), shim: Arc::default(), removed: Arc::default() }
     }
 
     /// Does something that blocks with the runtime and, if there is one, the container's id.
     async fn with_container<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Machine, Option<String>) -> Result<T, ExecutorError> + Send + 'static,
+        work: impl FnOnce(&ExecutorState, Option<String>) -> Result<T, ExecutorError> + Send + 'static,
     ) -> Result<T, ExecutorError> {
-        blocking(self.on_container(work)).await
+        blocking(self.container_closure(work)).await
     }
 
     /// Like `with_container`, but returns the closure for the caller to run on a blocking thread.
-    fn on_container<T, W>(&self, work: W) -> impl FnOnce() -> Result<T, ExecutorError> + use<T, W>
+    fn container_closure<T, W>(&self, work: W) -> impl FnOnce() -> Result<T, ExecutorError> + use<T, W>
     where
-        W: FnOnce(&Machine, Option<String>) -> Result<T, ExecutorError>,
+        W: FnOnce(&ExecutorState, Option<String>) -> Result<T, ExecutorError>,
     {
         let (machine, task) = (Arc::clone(&self.machine), Arc::clone(&self.task));
         move || work(&machine, machine.container_of(&task)?)
     }
 
     /// The container's id, if there is one.
-    async fn container(&self) -> Result<Option<String>, ExecutorError> {
-        self.machine.looks.take(self.on_container(|_, id| Ok(id))).await
+    async fn container_id(&self) -> Result<Option<String>, ExecutorError> {
+        self.machine.looks.run(self.container_closure(|_, id| Ok(id))).await
     }
 
     /// Returns when the shim may have ended.
@@ -86,8 +89,8 @@ impl TaskController {
         let shim = || self.shim.lock().unwrap_or_else(PoisonError::into_inner);
         let Shim { seen, ended } = *shim();
         match seen.filter(|_| seen != ended) {
-            Some(pid) if watch::ended(pid).await.is_ok() => shim().ended = seen,
-            _ => tokio::time::sleep(WAIT).await,
+            Some(pid) if watch::wait_for_exit(pid).await.is_ok() => shim().ended = seen,
+            _ => tokio::time::sleep(SHIM_POLL_INTERVAL).await,
         }
     }
 
@@ -110,21 +113,21 @@ impl TaskController {
 
     /// Pulls the task's image and its mounted images if needed. The credentials are used only for the main image's
     /// registry.
-    async fn have_images(&self, registry_auth: &str) -> Result<(), ExecutorError> {
+    async fn ensure_images(&self, registry_auth: &str) -> Result<(), ExecutorError> {
         let image = &self.task.spec.container.image;
-        self.machine.pulls.have(image, registry_auth).await?;
+        self.machine.pulls.ensure_image(image, registry_auth).await?;
         let registry = |image: &str| image.parse::<Reference>().ok().map(|image| image.domain().to_owned());
         for mounted in task_to_container::mounted_images(&self.task, &hostname())? {
             let is_there_too = registry(&mounted) == registry(image);
-            self.machine.pulls.have(&mounted, if is_there_too { registry_auth } else { "" }).await?;
+            self.machine.pulls.ensure_image(&mounted, if is_there_too { registry_auth } else { "" }).await?;
         }
         Ok(())
     }
 
     /// The task's networks are assigned with it: they are here in a moment, or it is known why they cannot be made, or
-    /// [`task_to_container::config`] says which is not here.
-    async fn have_networks(&self) -> Result<(), ExecutorError> {
-        let deadline = tokio::time::Instant::now() + NETWORK_PATIENCE;
+    /// [`task_to_container::container_config`] says which is not here.
+    async fn wait_for_networks(&self) -> Result<(), ExecutorError> {
+        let deadline = tokio::time::Instant::now() + NETWORK_READY_TIMEOUT;
         let wanted = || {
             let ids = self.task.networks.iter().map(|network| &network.network_id);
             ids.filter(|id| !PREDEFINED_NETWORKS.contains(&id.as_str()))
@@ -151,44 +154,46 @@ impl TaskController {
 #[async_trait]
 impl Controller for TaskController {
     async fn prepare(&self, registry_auth: &str) -> Result<(), ExecutorError> {
-        if self.container().await?.is_some() {
+        if self.container_id().await?.is_some() {
             return Ok(());
         }
-        self.have_images(registry_auth).await?;
-        self.have_networks().await?;
+        self.ensure_images(registry_auth).await?;
+        self.wait_for_networks().await?;
         let (machine, task, removed) = (Arc::clone(&self.machine), Arc::clone(&self.task), Arc::clone(&self.removed));
         let create = move || {
             let removed = removed.lock().unwrap_or_else(PoisonError::into_inner);
             if *removed {
                 return Err(ExecutorError::Temporary("the task is no longer wanted here".to_owned()));
             }
-            machine.making(|| {
-                let config = task_to_container::config(&task, &hostname(), |network| machine.assigned(network))?;
-                let created = machine.runtime.create_for_start(&config).map_err(of_runtime)?;
+            machine.run_unless_left(|| {
+                let config = task_to_container::container_config(&task, &hostname(), |network| {
+                    machine.assigned_network(network)
+                })?;
+                let created = machine.runtime.create_for_start(&config).map_err(from_runtime_error)?;
                 tracing::debug!(container.id = %created.id, "created");
-                machine.note_container(&task, Some(created.id));
+                machine.set_task_container(&task, Some(created.id));
                 Ok(())
             })
         };
-        self.machine.starts.take(create).await
+        self.machine.starts.run(create).await
     }
 
     async fn adjust(&self, task: &Task) -> Result<(), ExecutorError> {
         let wanted = task.clone();
         self.with_container(move |machine, id| {
             let Some(id) = id else { return Ok(()) };
-            let (record, state) = machine.runtime.record(&id).map_err(of_runtime)?;
+            let (record, state) = machine.runtime.record(&id).map_err(from_runtime_error)?;
             if state.leased && !wanted.spec.single {
-                of_lease(machine.runtime.lease(&id, None))?;
+                ignore_if_stopped(machine.runtime.lease(&id, None))?;
             }
             if let Some(limits) = task_to_container::changed_limits(&record.config.limits, &wanted.spec) {
-                machine.runtime.update(&id, &Update { limits, ..Update::default() }).map_err(of_runtime)?;
+                machine.runtime.update(&id, &Update { limits, ..Update::default() }).map_err(from_runtime_error)?;
             }
             let ports = task_to_container::mesh_ports(&wanted);
-            let is_mesh = |network: &str| machine.assigned(network).is_some_and(|known| known.ingress);
+            let is_mesh = |network: &str| machine.assigned_network(network).is_some_and(|known| known.ingress);
             let leg = record.config.endpoints.iter().find(|leg| leg.overlay && is_mesh(&leg.network));
             match leg.filter(|leg| leg.published != ports) {
-                Some(leg) => machine.runtime.publish(&id, &leg.network, &ports).map_err(of_runtime),
+                Some(leg) => machine.runtime.publish(&id, &leg.network, &ports).map_err(from_runtime_error),
                 None => Ok(()),
             }
         })
@@ -197,28 +202,28 @@ impl Controller for TaskController {
 
     async fn start(&self, blobs: &[Arc<AssignedBlob>], lease: Option<Duration>) -> Result<(), ExecutorError> {
         let begun = Instant::now();
-        let contents = Facts::new(&self.task, &hostname()).contents(&self.task, blobs);
+        let contents = TemplateContext::new(&self.task, &hostname()).render_blobs(&self.task, blobs);
         let contents = contents.into_iter().collect::<Result<Vec<_>, _>>()?;
-        let start = self.on_container(move |machine, id| {
+        let start = self.container_closure(move |machine, id| {
             let id = id.ok_or_else(|| ExecutorError::Fatal("the task's container is gone".to_owned()))?;
-            let (_, state) = machine.runtime.record(&id).map_err(of_runtime)?;
+            let (_, state) = machine.runtime.record(&id).map_err(from_runtime_error)?;
             if state.status.is_active() || state.started_at.is_some() {
                 return Ok(());
             }
             // The machine may have been busy.
             let lease = lease.map(|lease| lease.saturating_sub(begun.elapsed()));
             let options = StartOptions { contents: &contents, lease };
-            for warning in machine.runtime.start_with(&id, options).map_err(of_runtime)? {
+            for warning in machine.runtime.start_with(&id, options).map_err(from_runtime_error)? {
                 tracing::warn!(container.id = %id, warning);
             }
             tracing::debug!(container.id = %id, "started");
             Ok(())
         });
-        self.machine.starts.take(start).await
+        self.machine.starts.run(start).await
     }
 
     async fn post_start(&self) -> Result<(), ExecutorError> {
-        match self.container().await? {
+        match self.container_id().await? {
             Some(id) => hooks::post_start(&self.machine, &id, &self.task.spec.container).await,
             None => Ok(()),
         }
@@ -227,7 +232,7 @@ impl Controller for TaskController {
     async fn lease(&self, left: Duration) -> Result<(), ExecutorError> {
         let begun = Instant::now();
         self.with_container(move |machine, id| match id {
-            Some(id) => of_lease(machine.runtime.lease(&id, Some(left.saturating_sub(begun.elapsed())))),
+            Some(id) => ignore_if_stopped(machine.runtime.lease(&id, Some(left.saturating_sub(begun.elapsed())))),
             None => Ok(()),
         })
         .await
@@ -236,7 +241,7 @@ impl Controller for TaskController {
     async fn refresh(&self, blobs: &[Arc<AssignedBlob>]) -> Result<(), ExecutorError> {
         // A file whose template is broken keeps what it has, and holds back no other: a password may have to change now.
         let mut broken = None;
-        let contents = Facts::new(&self.task, &hostname()).contents(&self.task, blobs).into_iter();
+        let contents = TemplateContext::new(&self.task, &hostname()).render_blobs(&self.task, blobs).into_iter();
         let contents: Vec<_> = contents.map(|content| content.map_err(|error| broken = Some(error)).ok()).collect();
         let references = blob_references(&self.task.spec.container).zip(blobs);
         let signals: Vec<_> =
@@ -247,28 +252,29 @@ impl Controller for TaskController {
                 // It ended meanwhile.
                 Err(Error::NotRunning(_)) => Ok(()),
                 Err(error) if error.is_not_found() => Ok(()),
-                changed => broken.map_or_else(|| changed.map_err(of_runtime), Err),
+                changed => broken.map_or_else(|| changed.map_err(from_runtime_error), Err),
             }
         })
         .await
     }
 
-    async fn observe(&self) -> Result<Observed, ExecutorError> {
+    async fn observe(&self) -> Result<ContainerObservation, ExecutorError> {
         let (task, shim) = (Arc::clone(&self.task), Arc::clone(&self.shim));
-        let look = self.on_container(move |machine, id| {
-            let Some(id) = id else { return Ok(Observed::default()) };
+        let look = self.container_closure(move |machine, id| {
+            let Some(id) = id else { return Ok(ContainerObservation::default()) };
             let (record, state) = match machine.runtime.known_record(&id) {
                 Ok(found) => found,
-                Err(error) if error.is_not_found() => return Ok(Observed::default()),
-                Err(error) => return Err(of_runtime(error)),
+                Err(error) if error.is_not_found() => return Ok(ContainerObservation::default()),
+                Err(error) => return Err(from_runtime_error(error)),
             };
             shim.lock().unwrap_or_else(PoisonError::into_inner).seen = state.shim.map(|shim| shim.pid);
             let has_health_check = record.resolved.health.is_some();
-            let hooks_left = hooks::are_left(&machine.directory_of(&id), &task.spec.container);
-            let ports = if record.resolved.ports.is_empty() { Vec::new() } else { ports(&machine.runtime, &id) };
-            Ok(Observed { hooks_left, ..observed(&id, &state, has_health_check, ports) })
+            let hooks_left = hooks::is_post_start_pending(&machine.container_directory(&id), &task.spec.container);
+            let ports =
+                if record.resolved.ports.is_empty() { Vec::new() } else { bound_host_ports(&machine.runtime, &id) };
+            Ok(ContainerObservation { hooks_left, ..to_observed(&id, &state, has_health_check, ports) })
         });
-        self.machine.looks.take(look).await
+        self.machine.looks.run(look).await
     }
 
     async fn changed(&self) {
@@ -282,19 +288,19 @@ impl Controller for TaskController {
             };
         }
         // What happened before the first watch began is for the next look: this returns early.
-        if let Ok(Some(id)) = self.container().await
-            && let Ok(new) = self.machine.watcher.watch(&self.machine.directory_of(&id))
+        if let Ok(Some(id)) = self.container_id().await
+            && let Ok(new) = self.machine.watcher.watch(&self.machine.container_directory(&id))
         {
             *watched = Some(Arc::new(new));
             return;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(UNWATCHED_POLL_INTERVAL).await;
     }
 
     async fn connections(&self) -> Result<usize, ExecutorError> {
         self.with_container(|machine, id| {
             let Some(id) = id else { return Ok(0) };
-            let (_, state) = machine.runtime.record(&id).map_err(of_runtime)?;
+            let (_, state) = machine.runtime.record(&id).map_err(from_runtime_error)?;
             Ok(state.init.map_or(0, |init| sockets::served_connections(init.pid)))
         })
         .await
@@ -303,7 +309,7 @@ impl Controller for TaskController {
     async fn close_ports(&self) -> Result<(), ExecutorError> {
         self.with_container(|machine, id| {
             let Some(id) = id else { return Ok(()) };
-            SandboxId::new(id).and_then(|id| machine.runtime.net().close_ports(&id)).map_err(of_net)
+            SandboxId::new(id).and_then(|id| machine.runtime.net().close_ports(&id)).map_err(from_net_error)
         })
         .await
     }
@@ -311,13 +317,13 @@ impl Controller for TaskController {
     async fn shutdown(&self) -> Result<(), ExecutorError> {
         let timeout = self.pre_stop().await?;
         let (machine, task) = (Arc::clone(&self.machine), Arc::clone(&self.task));
-        waiting(move || {
+        run_on_own_thread(move || {
             let Some(id) = machine.container_of(&task)? else { return Ok(()) };
             // The signal is the container's own, and so is the grace period, but for what hooks took of it.
             match machine.runtime.stop(&id, &StopOptions { signal: None, timeout }) {
                 Ok(()) | Err(Error::NotRunning(_)) => Ok(()),
                 Err(error) if error.is_not_found() => Ok(()),
-                Err(error) => Err(of_runtime(error)),
+                Err(error) => Err(from_runtime_error(error)),
             }
         })
         .await
@@ -329,15 +335,15 @@ impl Controller for TaskController {
             let mut removed = removed.lock().unwrap_or_else(PoisonError::into_inner);
             *removed = true;
             if let Some(id) = machine.container_of(&task)? {
-                remove(&machine.runtime, &id)?;
+                remove_container(&machine.runtime, &id)?;
             }
-            machine.note_container(&task, None);
+            machine.set_task_container(&task, None);
             Ok(())
         };
-        self.machine.removals.take(remove).await
+        self.machine.removals.run(remove).await
     }
 
-    async fn open(&self, end: &TunnelEnd) -> Result<Opened, CannotOpen> {
+    async fn open(&self, end: &TunnelEnd) -> Result<OpenedTunnel, TunnelOpenError> {
         tunnel::open(&self.machine, &self.task, end).await
     }
 
@@ -347,18 +353,23 @@ impl Controller for TaskController {
 }
 
 /// A container that has ended needs no lease.
-fn of_lease(told: skep_runtime::Result<()>) -> Result<(), ExecutorError> {
+fn ignore_if_stopped(told: skep_runtime::Result<()>) -> Result<(), ExecutorError> {
     match told {
         Err(Error::NotRunning(_)) => Ok(()),
         Err(error) if error.is_not_found() => Ok(()),
-        told => told.map_err(of_runtime),
+        told => told.map_err(from_runtime_error),
     }
 }
 
 /// The characters of a health check's output that a task's error includes.
 const HEALTH_OUTPUT_MAX: usize = 200;
 
-fn observed(id: &str, state: &ContainerState, has_health_check: bool, ports: Vec<PortConfig>) -> Observed {
+fn to_observed(
+    id: &str,
+    state: &ContainerState,
+    has_health_check: bool,
+    ports: Vec<PortConfig>,
+) -> ContainerObservation {
     let healthy = state.health.as_ref().and_then(|health| match health.status {
         HealthStatus::Starting => None,
         HealthStatus::Healthy => Some(true),
@@ -377,7 +388,7 @@ fn observed(id: &str, state: &ContainerState, has_health_check: bool, ports: Vec
         .flat_map(|check| check.output.split(char::is_control))
         .flat_map(str::split_whitespace)
         .collect();
-    Observed {
+    ContainerObservation {
         exists: true,
         paused: state.status == Status::Paused,
         health_output: skep_common::human::ellipsis(&words.join(" "), HEALTH_OUTPUT_MAX),
@@ -394,7 +405,7 @@ fn observed(id: &str, state: &ContainerState, has_health_check: bool, ports: Vec
         },
         ports,
         error,
-        ..Observed::default()
+        ..ContainerObservation::default()
     }
 }
 
@@ -407,7 +418,7 @@ fn health(healthy: Option<bool>) -> ContainerHealth {
 }
 
 /// The host-mode ports as they were bound.
-fn ports(runtime: &Runtime, id: &str) -> Vec<PortConfig> {
+fn bound_host_ports(runtime: &Runtime, id: &str) -> Vec<PortConfig> {
     let Ok(id) = SandboxId::new(id) else { return Vec::new() };
     let sandbox = runtime.net().sandbox(&id).ok().flatten();
     let bound = sandbox.map(|sandbox| sandbox.ports).unwrap_or_default();

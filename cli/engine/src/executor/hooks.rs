@@ -14,7 +14,7 @@ use skep_cluster::model::{ContainerSpec, Hook};
 use skep_common::files::{Durability, replace_with_reserve};
 use skep_runtime::ExecOptions;
 
-use super::{Machine, blocking};
+use super::{ExecutorState, blocking};
 use crate::compose::hooks::run;
 use crate::convert::task_to_container::grace_seconds;
 use crate::error::chain_of;
@@ -27,48 +27,52 @@ const PRE_STOP: &str = "pre-stop";
 
 /// A container that exits kills its hooks, and its exit is reported only after theirs. This delay keeps the hooks from
 /// being blamed.
-const END_SHOWS: Duration = Duration::from_millis(200);
+const EXIT_REPORT_DELAY: Duration = Duration::from_millis(200);
 
 const INTERRUPTED: &str = "the agent ended while a post_start hook ran";
 
 /// Whether the `post_start` hooks have yet to succeed in the container with this directory.
-pub(super) fn are_left(directory: &Path, container: &ContainerSpec) -> bool {
+pub(super) fn is_post_start_pending(directory: &Path, container: &ContainerSpec) -> bool {
     let have_done_well = || fs::metadata(directory.join(POST_START)).is_ok_and(|reason| reason.len() == 0);
     !container.post_start.is_empty() && !have_done_well()
 }
 
 /// Runs the `post_start` hooks, or returns their recorded outcome.
-pub(super) async fn post_start(machine: &Machine, id: &str, container: &ContainerSpec) -> Result<(), ExecutorError> {
-    let path = machine.directory_of(id).join(POST_START);
-    match begin(path.clone(), INTERRUPTED).await? {
+pub(super) async fn post_start(
+    machine: &ExecutorState,
+    id: &str,
+    container: &ContainerSpec,
+) -> Result<(), ExecutorError> {
+    let path = machine.container_directory(id).join(POST_START);
+    match mark_started(path.clone(), INTERRUPTED).await? {
         Some(reason) if reason.is_empty() => return Ok(()),
         Some(reason) => return Err(ExecutorError::Fatal(reason)),
         None => {}
     }
-    let done = run(&machine.runtime, id, "post_start", options(&container.post_start)).await;
+    let done = run(&machine.runtime, id, "post_start", to_exec_options(&container.post_start)).await;
     let reason = done.err().map(|error| chain_of(&error)).unwrap_or_default();
     let outcome = blocking(move || {
-        note(&path, &reason)?;
+        write_marker(&path, &reason)?;
         if reason.is_empty() { Ok(()) } else { Err(ExecutorError::Fatal(reason)) }
     });
     let outcome = outcome.await;
     if outcome.is_err() {
-        tokio::time::sleep(END_SHOWS).await;
+        tokio::time::sleep(EXIT_REPORT_DELAY).await;
     }
     outcome
 }
 
 /// Runs the `pre_stop` hooks; none can prevent the stop. Returns the seconds left of the grace period.
-pub(super) async fn pre_stop(machine: &Machine, id: &str, container: &ContainerSpec) -> i64 {
+pub(super) async fn pre_stop(machine: &ExecutorState, id: &str, container: &ContainerSpec) -> i64 {
     let grace = grace_seconds(container);
-    match begin(machine.directory_of(id).join(PRE_STOP), "").await {
+    match mark_started(machine.container_directory(id).join(PRE_STOP), "").await {
         Ok(Some(_)) => return grace,
         Ok(None) => {}
         Err(error) => tracing::warn!(container.id = %id, %error, "cannot record the pre_stop hooks; a restarted \
                          agent would run them again"),
     }
     let since = Instant::now();
-    let running = run(&machine.runtime, id, "pre_stop", options(&container.pre_stop));
+    let running = run(&machine.runtime, id, "pre_stop", to_exec_options(&container.pre_stop));
     match tokio::time::timeout(Duration::from_secs(grace.unsigned_abs()), running).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::warn!(container.id = %id, error = chain_of(&error), "a hook failed"),
@@ -78,21 +82,21 @@ pub(super) async fn pre_stop(machine: &Machine, id: &str, container: &ContainerS
 }
 
 /// Creates the marker file. Returns its content if it already existed.
-async fn begin(path: PathBuf, text: &'static str) -> Result<Option<String>, ExecutorError> {
+async fn mark_started(path: PathBuf, text: &'static str) -> Result<Option<String>, ExecutorError> {
     blocking(move || match fs::read_to_string(&path) {
         Ok(noted) => Ok(Some(noted)),
-        Err(error) if error.kind() == ErrorKind::NotFound => note(&path, text).map(|()| None),
+        Err(error) if error.kind() == ErrorKind::NotFound => write_marker(&path, text).map(|()| None),
         Err(error) => Err(ExecutorError::Temporary(format!("cannot read {}: {error}", path.display()))),
     })
     .await
 }
 
-fn note(path: &Path, text: &str) -> Result<(), ExecutorError> {
+fn write_marker(path: &Path, text: &str) -> Result<(), ExecutorError> {
     let written = replace_with_reserve(path, text.as_bytes(), 0o600, Durability::Volatile);
     written.map_err(|error| ExecutorError::Temporary(chain_of(&error)))
 }
 
-fn options(hooks: &[Hook]) -> Vec<ExecOptions> {
+fn to_exec_options(hooks: &[Hook]) -> Vec<ExecOptions> {
     let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let options = |hook: &Hook| ExecOptions {
         args: hook.command.clone(),
@@ -115,11 +119,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(POST_START);
         let container = ContainerSpec { post_start: vec![Hook::default()], ..ContainerSpec::default() };
-        assert!(are_left(directory.path(), &container) && !are_left(directory.path(), &ContainerSpec::default()));
-        assert_eq!(begin(path.clone(), INTERRUPTED).await.unwrap(), None);
-        assert_eq!(begin(path.clone(), INTERRUPTED).await.unwrap().as_deref(), Some(INTERRUPTED));
-        assert!(are_left(directory.path(), &container));
-        note(&path, "").unwrap();
-        assert!(!are_left(directory.path(), &container));
+        assert!(
+            is_post_start_pending(directory.path(), &container)
+                && !is_post_start_pending(directory.path(), &ContainerSpec::default())
+        );
+        assert_eq!(mark_started(path.clone(), INTERRUPTED).await.unwrap(), None);
+        assert_eq!(mark_started(path.clone(), INTERRUPTED).await.unwrap().as_deref(), Some(INTERRUPTED));
+        assert!(is_post_start_pending(directory.path(), &container));
+        write_marker(&path, "").unwrap();
+        assert!(!is_post_start_pending(directory.path(), &container));
     }
 }

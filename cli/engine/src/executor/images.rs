@@ -14,7 +14,7 @@ use futures::stream::{self, BoxStream, StreamExt};
 use skep_cluster::api::{self, ImagePlaces, TellImagesRequest};
 use skep_cluster::executor::{Effort, ExecutorError, ImagePeer, ImagePeers, ImageShelf};
 use skep_image::{
-    Digest, Edition, ImageStore, LayerEvent, Neighbour, OwnImage, Platform, Progress, StoreError, own_images, pin,
+    Digest, ImageStore, IndexVersion, LayerEvent, Neighbour, OwnImage, Platform, Progress, StoreError, own_images, pin,
     shared_blob,
 };
 use tokio::time::{Instant, sleep};
@@ -23,41 +23,41 @@ use super::blocking;
 use crate::error::chain_of;
 
 /// The chunk size, chosen so that a chunk and its header fit in one frame.
-const PIECE_BYTES: usize = 255 << 10;
+const CHUNK_BYTES: usize = 255 << 10;
 /// How often to check whether an awaited blob has arrived.
-const LOOK: Duration = Duration::from_millis(50);
+const BLOB_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a waiting peer is told that the pull is progressing.
-const TELL: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The images of this machine, as nodes exchange them. Clones are the same.
 #[derive(Clone)]
-pub(super) struct Sharing(Arc<Shared>);
+pub(super) struct ImageSharing(Arc<Shared>);
 
 struct Shared {
     images: ImageStore,
     /// The cached image list, with the edition that it was read from.
-    listed: Mutex<Option<(Edition, TellImagesRequest)>>,
+    listed: Mutex<Option<(IndexVersion, TellImagesRequest)>>,
     /// Pulls that are under way, by what they pull.
-    coming: Mutex<HashMap<Digest, Weak<Coming>>>,
+    coming: Mutex<HashMap<Digest, Weak<ActivePull>>>,
     /// The peers to pull from; `None` until this node has joined a swarm.
     peers: RwLock<Option<Arc<dyn ImagePeers>>>,
 }
 
 /// A pull in progress, registered until dropped. Counts its progress events.
 #[derive(Debug, Default)]
-pub(super) struct Coming(AtomicU64);
+pub(super) struct ActivePull(AtomicU64);
 
-impl Coming {
-    fn note(&self) {
+impl ActivePull {
+    fn record_progress(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-impl Progress for Coming {
+impl Progress for ActivePull {
     fn layer(&self, _: &Digest, event: LayerEvent) {
         // Not progress: peers waiting on a stalled pull should try another source.
         if !matches!(event, LayerEvent::Retrying { .. } | LayerEvent::Waiting) {
-            self.note();
+            self.record_progress();
         }
     }
 }
@@ -66,44 +66,44 @@ impl Progress for Coming {
 #[derive(Debug)]
 struct Peer {
     peer: Arc<dyn ImagePeer>,
-    coming: Arc<Coming>,
+    coming: Arc<ActivePull>,
 }
 
 impl Neighbour for Peer {
     fn blob(&self, digest: &Digest) -> BoxStream<'static, io::Result<Bytes>> {
         let coming = Arc::clone(&self.coming);
-        self.peer.part(&digest.to_string()).inspect(move |_| coming.note()).boxed()
+        self.peer.part(&digest.to_string()).inspect(move |_| coming.record_progress()).boxed()
     }
 }
 
-impl Sharing {
+impl ImageSharing {
     pub(super) fn new(images: ImageStore) -> Self {
         let (listed, coming, peers) = (Mutex::default(), Mutex::default(), RwLock::default());
         Self(Arc::new(Shared { images, listed, coming, peers }))
     }
 
     /// From now on these are asked.
-    pub(super) fn meet(&self, peers: Arc<dyn ImagePeers>) {
+    pub(super) fn set_peers(&self, peers: Arc<dyn ImagePeers>) {
         *self.0.peers.write().unwrap_or_else(PoisonError::into_inner) = Some(peers);
     }
 
     /// Registers a pull, so that peers can wait for its blobs.
-    pub(super) fn begin(&self, image: &Digest) -> Arc<Coming> {
+    pub(super) fn register_pull(&self, image: &Digest) -> Arc<ActivePull> {
         let mut coming = self.0.coming.lock().unwrap_or_else(PoisonError::into_inner);
         coming.retain(|_, pull| pull.strong_count() > 0);
         if let Some(known) = coming.get(image).and_then(Weak::upgrade) {
             return known;
         }
-        let begun = Arc::new(Coming::default());
+        let begun = Arc::new(ActivePull::default());
         coming.insert(*image, Arc::downgrade(&begun));
         begun
     }
 
     /// The nodes to ask for an image before its registry, and why others that have it cannot be asked.
-    pub(super) async fn neighbours(
+    pub(super) async fn peer_sources(
         &self,
         image: &Digest,
-        coming: &Arc<Coming>,
+        coming: &Arc<ActivePull>,
         effort: Effort,
     ) -> (Vec<Arc<dyn Neighbour>>, Vec<String>) {
         let peers = self.0.peers.read().unwrap_or_else(PoisonError::into_inner).clone();
@@ -114,9 +114,9 @@ impl Sharing {
     }
 
     /// The local images. Called often, so the list is reread only when it has changed.
-    fn listed(&self) -> Result<TellImagesRequest, StoreError> {
+    fn image_inventory(&self) -> Result<TellImagesRequest, StoreError> {
         // Before it is read: one that is replaced meanwhile is read again.
-        let edition = self.0.images.edition();
+        let edition = self.0.images.index_version();
         let mut listed = self.0.listed.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((of, images)) = &*listed
             && edition == Some(*of)
@@ -127,22 +127,23 @@ impl Sharing {
         known.extend(own.iter().map(|image| (image.digest, image.id)));
         let mut known = Vec::from_iter(known);
         // The newest first: the leader does not remember all of very many.
-        known.sort_by_cached_key(|(_, id)| Reverse(self.0.images.asked_at(id)));
-        own.sort_by_cached_key(|image| Reverse(self.0.images.asked_at(&image.id)));
+        known.sort_by_cached_key(|(_, id)| Reverse(self.0.images.last_checked_at(id)));
+        own.sort_by_cached_key(|image| Reverse(self.0.images.last_checked_at(&image.id)));
         let images = known.iter().map(|(digest, _)| digest.to_string()).collect();
-        let images = TellImagesRequest { images, tagged: own.into_iter().map(told).collect(), more: false };
+        let images =
+            TellImagesRequest { images, tagged: own.into_iter().map(to_image_location).collect(), more: false };
         *listed = edition.map(|edition| (edition, images.clone()));
         Ok(images)
     }
 
     /// Opens a blob of an image. A locally loaded or built image gets its manifest on first request.
-    fn open(&self, Wanted { image, digest }: &Wanted) -> Result<Option<File>, StoreError> {
+    fn open_blob(&self, BlobRequest { image, digest }: &BlobRequest) -> Result<Option<File>, StoreError> {
         let images = &self.0.images;
         let file = shared_blob(images, image, digest)?;
         if file.is_some() || image != digest {
             return Ok(file);
         }
-        let (listed, wanted) = (self.listed()?, image.to_string());
+        let (listed, wanted) = (self.image_inventory()?, image.to_string());
         let own = listed.tagged.iter().find(|own| own.digest == wanted);
         let Some(tag) = own.and_then(|own| own.name.parse().ok()) else { return Ok(None) };
         pin(images, &tag)?;
@@ -150,39 +151,41 @@ impl Sharing {
     }
 
     /// How far the pull of an image has come; `None` if there is none.
-    fn come(&self, image: &Digest) -> Option<u64> {
+    fn pull_progress(&self, image: &Digest) -> Option<u64> {
         let coming = self.0.coming.lock().unwrap_or_else(PoisonError::into_inner);
         coming.get(image).and_then(Weak::upgrade).map(|pull| pull.0.load(Ordering::Relaxed))
     }
 
     /// Waits until a blob is available, or its pull has progressed.
-    async fn look(&self, wanted: &Wanted, seen: u64) -> Result<Found, ExecutorError> {
+    async fn wait_for_blob(&self, wanted: &BlobRequest, seen: u64) -> Result<BlobStatus, ExecutorError> {
         let begun = Instant::now();
         loop {
             // Before the look at the disk: what a pull has brought is there when it ends.
-            let come = self.come(&wanted.image);
+            let come = self.pull_progress(&wanted.image);
             let (sharing, part) = (self.clone(), *wanted);
-            let file = blocking(move || sharing.open(&part).map_err(of_store));
+            let file = blocking(move || sharing.open_blob(&part).map_err(store_error));
             match (file.await?, come) {
-                (Some(file), _) => return Ok(Found::Here(file)),
+                (Some(file), _) => return Ok(BlobStatus::Here(file)),
                 (None, None) => {
-                    let Wanted { image, digest } = wanted;
+                    let BlobRequest { image, digest } = wanted;
                     let reason = format!("{digest} of image {image} is not on this node");
                     return Err(ExecutorError::Fatal(reason));
                 }
-                (None, Some(come)) if come != seen && begun.elapsed() >= TELL => return Ok(Found::Coming(come)),
-                (None, Some(_)) => sleep(LOOK).await,
+                (None, Some(come)) if come != seen && begun.elapsed() >= PROGRESS_INTERVAL => {
+                    return Ok(BlobStatus::Coming(come));
+                }
+                (None, Some(_)) => sleep(BLOB_POLL_INTERVAL).await,
             }
         }
     }
 }
 
-fn of_store(error: StoreError) -> ExecutorError {
+fn store_error(error: StoreError) -> ExecutorError {
     ExecutorError::Temporary(chain_of(&error))
 }
 
 /// How an image that only this node can supply is advertised.
-fn told(OwnImage { tag, digest, platforms, .. }: OwnImage) -> ImagePlaces {
+fn to_image_location(OwnImage { tag, digest, platforms, .. }: OwnImage) -> ImagePlaces {
     let platform = |Platform { os, architecture, .. }: Platform| api::Platform { architecture, os };
     ImagePlaces {
         name: tag.canonical(),
@@ -194,52 +197,56 @@ fn told(OwnImage { tag, digest, platforms, .. }: OwnImage) -> ImagePlaces {
 
 /// A blob of an image, by their digests.
 #[derive(Debug, Clone, Copy)]
-struct Wanted {
+struct BlobRequest {
     image: Digest,
     digest: Digest,
 }
 
-enum Found {
+enum BlobStatus {
     Here(File),
     Coming(u64),
 }
 
 /// The state of a blob transfer to a peer.
-enum Turn {
+enum TransferState {
     /// It is waited for; the pull had come so far.
     Waiting(u64),
     Sending(File),
     Over,
 }
 
-async fn next(sharing: &Sharing, wanted: &Wanted, turn: Turn) -> Option<(Result<Bytes, ExecutorError>, Turn)> {
+async fn next_chunk(
+    sharing: &ImageSharing,
+    wanted: &BlobRequest,
+    turn: TransferState,
+) -> Option<(Result<Bytes, ExecutorError>, TransferState)> {
     match turn {
-        Turn::Waiting(seen) => Some(match sharing.look(wanted, seen).await {
-            Ok(Found::Here(file)) => (Ok(Bytes::new()), Turn::Sending(file)),
-            Ok(Found::Coming(come)) => (Ok(Bytes::new()), Turn::Waiting(come)),
-            Err(error) => (Err(error), Turn::Over),
+        TransferState::Waiting(seen) => Some(match sharing.wait_for_blob(wanted, seen).await {
+            Ok(BlobStatus::Here(file)) => (Ok(Bytes::new()), TransferState::Sending(file)),
+            Ok(BlobStatus::Coming(come)) => (Ok(Bytes::new()), TransferState::Waiting(come)),
+            Err(error) => (Err(error), TransferState::Over),
         }),
-        Turn::Sending(file) => match blocking(move || Ok((piece_of(&file)?, file))).await {
+        TransferState::Sending(file) => match blocking(move || Ok((read_chunk(&file)?, file))).await {
             Ok((piece, _)) if piece.is_empty() => None,
-            Ok((piece, file)) => Some((Ok(piece), Turn::Sending(file))),
-            Err(error) => Some((Err(error), Turn::Over)),
+            Ok((piece, file)) => Some((Ok(piece), TransferState::Sending(file))),
+            Err(error) => Some((Err(error), TransferState::Over)),
         },
-        Turn::Over => None,
+        TransferState::Over => None,
     }
 }
 
 /// Reads the next chunk directly into its send buffer; empty at the end.
-fn piece_of(file: &File) -> Result<Bytes, ExecutorError> {
-    let mut piece = Vec::with_capacity(PIECE_BYTES);
-    let read = file.take(PIECE_BYTES as u64).read_to_end(&mut piece);
+fn read_chunk(file: &File) -> Result<Bytes, ExecutorError> {
+    let mut piece = Vec::with_capacity(CHUNK_BYTES);
+    let read = file.take(CHUNK_BYTES as u64).read_to_end(&mut piece);
     read.map(|_| piece.into()).map_err(|error| ExecutorError::Temporary(error.to_string()))
 }
 
 #[async_trait]
-impl ImageShelf for Sharing {
+impl ImageShelf for ImageSharing {
     async fn images(&self) -> TellImagesRequest {
         let sharing = self.clone();
-        let known = blocking(move || sharing.listed().map_err(of_store));
+        let known = blocking(move || sharing.image_inventory().map_err(store_error));
         known
             .await
             .inspect_err(
@@ -253,9 +260,9 @@ impl ImageShelf for Sharing {
             let reason = format!("{image} or {digest} is not a valid digest");
             return stream::iter([Err(ExecutorError::Fatal(reason))]).boxed();
         };
-        let (sharing, wanted) = (self.clone(), Wanted { image, digest });
-        stream::unfold((sharing, Turn::Waiting(0)), move |(sharing, turn)| async move {
-            let (piece, turn) = next(&sharing, &wanted, turn).await?;
+        let (sharing, wanted) = (self.clone(), BlobRequest { image, digest });
+        stream::unfold((sharing, TransferState::Waiting(0)), move |(sharing, turn)| async move {
+            let (piece, turn) = next_chunk(&sharing, &wanted, turn).await?;
             Some((piece, (sharing, turn)))
         })
         .boxed()
@@ -285,9 +292,9 @@ mod tests {
         // Twice: one order may happen to be that of the digests.
         for (seconds, expected) in [([1, 3, 2], "bca"), ([2, 1, 3], "cab")] {
             for (id, second) in ids.iter().zip(seconds) {
-                store.set_asked_at(id, Timestamp::from_second(second).unwrap()).unwrap();
+                store.set_last_checked_at(id, Timestamp::from_second(second).unwrap()).unwrap();
             }
-            let listed = Sharing::new(store.clone()).listed().unwrap();
+            let listed = ImageSharing::new(store.clone()).image_inventory().unwrap();
             let tags: String = listed.tagged.iter().map(|own| own.name.rsplit_once(':').unwrap().1).collect();
             assert_eq!(tags, expected);
             assert_eq!(listed.images, Vec::from_iter(listed.tagged.into_iter().map(|own| own.digest)));

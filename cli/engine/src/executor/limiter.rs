@@ -11,25 +11,25 @@ use super::blocking;
 
 /// Work that takes longer is waiting for something other than a CPU, such as a volume's server, and releases its
 /// permit.
-const TURN: Duration = Duration::from_millis(500);
+const MAX_PERMIT_HOLD: Duration = Duration::from_millis(500);
 
 /// Runs a limited number of operations at a time, in FIFO order.
-pub(super) struct Turns(Semaphore);
+pub(super) struct Limiter(Semaphore);
 
-impl Turns {
+impl Limiter {
     pub(super) fn new(at_a_time: usize) -> Self {
         Self(Semaphore::new(at_a_time))
     }
 
     /// Like [`blocking`], once a permit is available.
-    pub(super) async fn take<T: Send + 'static>(
+    pub(super) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, ExecutorError> + Send + 'static,
     ) -> Result<T, ExecutorError> {
         // The semaphore is never closed.
         let place = self.0.acquire().await.ok();
         let mut work = pin!(blocking(work));
-        let in_time = tokio::time::timeout(TURN, work.as_mut()).await;
+        let in_time = tokio::time::timeout(MAX_PERMIT_HOLD, work.as_mut()).await;
         drop(place);
         match in_time {
             Ok(done) => done,
@@ -49,11 +49,11 @@ mod tests {
 
     #[tokio::test]
     async fn one_waits_for_another_but_not_for_one_that_hangs() {
-        let (turns, (release, released)) = (Turns::new(1), channel());
-        let mut hanging = pin!(turns.take(move || Ok(released.recv().is_ok())));
+        let (turns, (release, released)) = (Limiter::new(1), channel());
+        let mut hanging = pin!(turns.run(move || Ok(released.recv().is_ok())));
         assert!(hanging.as_mut().now_or_never().is_none());
         assert_eq!(turns.0.available_permits(), 0);
-        let next = turns.take(move || Ok(release.send(()).is_ok()));
+        let next = turns.run(move || Ok(release.send(()).is_ok()));
         let (hanging, next) = tokio::join!(hanging, next);
         assert!(hanging.unwrap() && next.unwrap());
         assert_eq!(turns.0.available_permits(), 1);

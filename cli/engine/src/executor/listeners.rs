@@ -7,7 +7,7 @@ use skep_cluster::model::ListenedPort;
 use skep_common::sockets::{is_listened_on, listened_ports};
 use skep_net::{HeldPorts, HostPort, NodeIntent, PortProtocol, PublishedPort};
 
-use super::Machine;
+use super::ExecutorState;
 use super::network::mesh_ports;
 use crate::ports::api_protocol;
 
@@ -15,32 +15,32 @@ use crate::ports::api_protocol;
 pub(super) type Port = (PortProtocol, u16);
 
 /// Higher ports are ephemeral client ports (`net.ipv4.ip_local_port_range`).
-const SERVERS_MAX: u16 = 32767;
+const MAX_SERVER_PORT: u16 = 32767;
 /// DNS clients use any UDP port above this.
-const UDP_SERVERS_MAX: u16 = 1023;
+const MAX_UDP_SERVER_PORT: u16 = 1023;
 /// The number of ports reported is limited because every manager stores them.
-const TOLD_MAX: usize = 200;
+const MAX_REPORTED_PORTS: usize = 200;
 
 /// Reserves the routing mesh's ports. A port on which a process listens for remote clients is left to it and removed
 /// from the intent. Returns the ports of processes that listen only on loopback, which now get no traffic.
-pub(super) fn settle(machine: &Machine, intent: &mut NodeIntent) -> BTreeSet<Port> {
+pub(super) fn reserve_mesh_ports(machine: &ExecutorState, intent: &mut NodeIntent) -> BTreeSet<Port> {
     let before = {
         let mut known = machine.networks();
         // A port that is left to a program is asked for each time: it may have ended.
         known.settled.replace(intent.clone()).filter(|_| known.listened.is_empty())
     };
-    let taken = take(&mut machine.ports(), intent, before.as_ref());
+    let taken = reserve_changed_ports(&mut machine.ports(), intent, before.as_ref());
     // A port published only on loopback would take exactly the clients of a process that listens only there.
     let at_home = taken.iter().filter(|(address, ..)| address.is_loopback());
     let at_home: BTreeSet<Port> = at_home.map(|(_, port, protocol)| (*protocol, *port)).collect();
     let mut taken: BTreeSet<Port> = taken.into_iter().map(|(_, port, protocol)| (protocol, port)).collect();
     if !taken.is_empty() {
-        let own = of_containers(machine);
+        let own = container_ports(machine);
         taken.retain(|port| !own.contains(port));
     }
     let (listened, others): (BTreeSet<Port>, BTreeSet<Port>) =
         taken.into_iter().partition(|it @ (protocol, port)| is_listened_on(*port, *protocol, at_home.contains(it)));
-    leave_out(intent, &listened);
+    remove_listened_ports(intent, &listened);
     let known = std::mem::replace(&mut machine.networks().listened, listened.clone());
     for (protocol, port) in listened.difference(&known) {
         tracing::warn!(port, %protocol, "a process on this node already listens on a published port; the service is \
@@ -51,7 +51,7 @@ pub(super) fn settle(machine: &Machine, intent: &mut NodeIntent) -> BTreeSet<Por
 
 /// Returns the ports that others have. Where backends or services have changed since `before`, only the ports that differ are
 /// looked at.
-fn take(held: &mut HeldPorts, intent: &NodeIntent, before: Option<&NodeIntent>) -> Vec<HostPort> {
+fn reserve_changed_ports(held: &mut HeldPorts, intent: &NodeIntent, before: Option<&NodeIntent>) -> Vec<HostPort> {
     let Some(before) = before.filter(|before| before.networks == intent.networks && *before != intent) else {
         let wanted = mesh_ports(intent, intent.services.iter());
         held.retain(&wanted);
@@ -64,7 +64,7 @@ fn take(held: &mut HeldPorts, intent: &NodeIntent, before: Option<&NodeIntent>) 
     held.take(&new)
 }
 
-fn leave_out(intent: &mut NodeIntent, listened: &BTreeSet<Port>) {
+fn remove_listened_ports(intent: &mut NodeIntent, listened: &BTreeSet<Port>) {
     let is_left = |port: &PublishedPort| listened.contains(&(port.protocol, port.published));
     if !listened.is_empty() {
         intent.services.change(|it| it.ports.iter().any(is_left), |it| it.ports.retain(|port| !is_left(port)));
@@ -72,35 +72,35 @@ fn leave_out(intent: &mut NodeIntent, listened: &BTreeSet<Port>) {
 }
 
 /// The ports on which local processes listen for remote clients, as far as the managers need them.
-pub(super) fn told(machine: &Machine) -> Vec<ListenedPort> {
-    let (own, singles) = (of_containers(machine), of_singles(machine));
+pub(super) fn ports_to_report(machine: &ExecutorState) -> Vec<ListenedPort> {
+    let (own, singles) = (container_ports(machine), standalone_container_ports(machine));
     let mut told = {
         let mut known = machine.networks();
         known.of_singles.clone_from(&singles);
         &known.listened | &(&known.displaced & &own)
     };
     for protocol in PortProtocol::ALL {
-        let last = if protocol == PortProtocol::Udp { UDP_SERVERS_MAX } else { SERVERS_MAX };
+        let last = if protocol == PortProtocol::Udp { MAX_UDP_SERVER_PORT } else { MAX_SERVER_PORT };
         let lasting = listened_ports(protocol).into_iter().take_while(|port| *port <= last);
         let foreign = lasting.filter(|port| !own.contains(&(protocol, *port)) && !machine.ports().has(*port, protocol));
-        let room = TOLD_MAX.saturating_sub(told.len());
+        let room = MAX_REPORTED_PORTS.saturating_sub(told.len());
         told.extend(foreign.take(room).map(|port| (protocol, port)));
     }
-    let room = TOLD_MAX.saturating_sub(told.len());
+    let room = MAX_REPORTED_PORTS.saturating_sub(told.len());
     told.extend(singles.into_iter().take(room));
     let port = |(protocol, port): Port| ListenedPort { protocol: api_protocol(protocol).into(), port: u32::from(port) };
     told.into_iter().map(port).collect()
 }
 
 /// Whether the ports of standalone containers have changed since the last report.
-pub(super) fn has_news(machine: &Machine) -> bool {
-    let singles = of_singles(machine);
+pub(super) fn standalone_ports_changed(machine: &ExecutorState) -> bool {
+    let singles = standalone_container_ports(machine);
     machine.networks().of_singles != singles
 }
 
 /// The externally reachable ports of standalone containers, except ephemeral ones. The managers already know the tasks'
 /// ports.
-fn of_singles(machine: &Machine) -> BTreeSet<Port> {
+fn standalone_container_ports(machine: &ExecutorState) -> BTreeSet<Port> {
     let mut sandboxes = machine.runtime.net().sandboxes().unwrap_or_default();
     sandboxes.retain(|sandbox| !sandbox.ports.is_empty());
     if !sandboxes.is_empty()
@@ -112,12 +112,12 @@ fn of_singles(machine: &Machine) -> BTreeSet<Port> {
     // A container's exit is reported before its network is torn down.
     sandboxes.retain(|it| machine.runtime.record(it.id.as_str()).is_ok_and(|(_, state)| state.status.is_active()));
     let ports = sandboxes.iter().flat_map(|sandbox| &sandbox.ports);
-    let lasting = ports.filter(|port| !port.host_ip.is_loopback() && port.host_port <= SERVERS_MAX);
+    let lasting = ports.filter(|port| !port.host_ip.is_loopback() && port.host_port <= MAX_SERVER_PORT);
     lasting.map(|port| (port.protocol, port.host_port)).collect()
 }
 
 /// The ports of local containers. A socket that only reserves a UDP port looks like a listener.
-fn of_containers(machine: &Machine) -> BTreeSet<Port> {
+fn container_ports(machine: &ExecutorState) -> BTreeSet<Port> {
     let sandboxes = machine.runtime.net().sandboxes().unwrap_or_default();
     sandboxes.iter().flat_map(|sandbox| &sandbox.ports).map(|port| (port.protocol, port.host_port)).collect()
 }
@@ -152,7 +152,7 @@ mod tests {
     fn a_port_at_which_a_program_listens_leads_to_no_service() {
         let mut intent = NodeIntent::new("n", Ipv4Addr::LOCALHOST);
         intent.services.insert(service("web", vec![port(22), port(8080)]));
-        leave_out(&mut intent, &[(PortProtocol::Tcp, 22), (PortProtocol::Udp, 8080)].into());
+        remove_listened_ports(&mut intent, &[(PortProtocol::Tcp, 22), (PortProtocol::Udp, 8080)].into());
         assert_eq!(intent.services.iter().next().unwrap().ports, [port(8080)]);
     }
 
@@ -166,12 +166,12 @@ mod tests {
         let (mut held, mut before) = (HeldPorts::default(), NodeIntent::new("n", Ipv4Addr::LOCALHOST));
         before.services.extend([service("a", vec![at(1)]), service("b", vec![at(2), at(3)])]);
         let taken = [(address(1), number, PortProtocol::Tcp)];
-        assert_eq!(take(&mut held, &before, None), taken);
+        assert_eq!(reserve_changed_ports(&mut held, &before, None), taken);
 
         let mut after = before.clone();
         after.services.extend([service("b", Vec::new()), service("c", vec![at(3), at(4)])]);
-        assert_eq!(take(&mut held, &after, Some(&before)), []);
+        assert_eq!(reserve_changed_ports(&mut held, &after, Some(&before)), []);
         assert_eq!([2, 3, 4].map(is_free), [true, false, false]);
-        assert_eq!(take(&mut held, &after, Some(&after)), taken);
+        assert_eq!(reserve_changed_ports(&mut held, &after, Some(&after)), taken);
     }
 }

@@ -9,25 +9,29 @@ use skep_cluster::executor::ExecutorError;
 use skep_cluster::model::{LogLine, LogOptions, LogStream, Task};
 use skep_runtime::{LogEntry, LogReader};
 
-use super::{Machine, blocking, of_engine, of_runtime};
+use super::{ExecutorState, blocking, from_engine_error, from_runtime_error};
 use crate::streams;
 use crate::time::timestamp;
 
 /// The stream; it ends with the log, or with the container when it is followed. Dropping it is all it takes to be rid of
 /// a follower.
 pub(super) fn stream(
-    machine: Arc<Machine>,
+    machine: Arc<ExecutorState>,
     task: Arc<Task>,
     options: LogOptions,
 ) -> BoxStream<'static, Result<LogLine, ExecutorError>> {
-    let opened = blocking(move || open(&machine, &task, &options));
-    let entries =
-        stream::once(opened).map_ok(|reader| stream::iter(reader.map(streams::logs)).flatten().map_err(of_engine));
-    entries.try_flatten().map_ok(line).boxed()
+    let opened = blocking(move || open_log_reader(&machine, &task, &options));
+    let entries = stream::once(opened)
+        .map_ok(|reader| stream::iter(reader.map(streams::logs)).flatten().map_err(from_engine_error));
+    entries.try_flatten().map_ok(to_log_line).boxed()
 }
 
 /// The log of a task's container, if there is one.
-fn open(machine: &Machine, task: &Task, options: &LogOptions) -> Result<Option<LogReader>, ExecutorError> {
+fn open_log_reader(
+    machine: &ExecutorState,
+    task: &Task,
+    options: &LogOptions,
+) -> Result<Option<LogReader>, ExecutorError> {
     let Some(id) = machine.container_of(task)? else { return Ok(None) };
     let wanted = skep_runtime::LogOptions {
         follow: options.follow,
@@ -40,11 +44,11 @@ fn open(machine: &Machine, task: &Task, options: &LogOptions) -> Result<Option<L
     match machine.runtime.logs(&id, wanted) {
         // It was removed meanwhile.
         Err(error) if error.is_not_found() => Ok(None),
-        opened => opened.map(Some).map_err(of_runtime),
+        opened => opened.map(Some).map_err(from_runtime_error),
     }
 }
 
-fn line(entry: LogEntry) -> LogLine {
+fn to_log_line(entry: LogEntry) -> LogLine {
     let stream = match entry.stream {
         skep_runtime::LogStream::Stdout => LogStream::Stdout,
         skep_runtime::LogStream::Stderr => LogStream::Stderr,

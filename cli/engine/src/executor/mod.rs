@@ -20,7 +20,7 @@ mod tunnel;
 pub(crate) mod upgrade;
 mod watch;
 
-use crate::convert::task_to_container::Assigned;
+use crate::convert::task_to_container::AssignedNetworkInfo;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -30,7 +30,7 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use skep_cluster::executor::{
-    Configured, Controller, Executor, ExecutorError, ImagePeers, ImageShelf, NodeNetwork, Upgrader, Usage,
+    Controller, Executor, ExecutorError, ImagePeers, ImageShelf, NetworkConfigResult, NodeNetwork, Upgrader, Usage,
 };
 use skep_cluster::model::{
     AssignedNetwork, NetworkId, NetworkReport, NodeDescription, Platform, Resources, Task, TaskId,
@@ -44,12 +44,12 @@ use skep_runtime::kernel::cgroup;
 use skep_runtime::{RemoveOptions, Runtime, UsageSample};
 use tokio::sync::Notify;
 
-pub(crate) use pulls::Pulled;
+pub(crate) use pulls::PullMetrics;
 pub use pulls::Registries;
 
-use self::limiter::Turns;
+use self::limiter::Limiter;
 use crate::VERSION;
-use crate::advertised::Told;
+use crate::advertised::AdvertisedState;
 use crate::docker::swarm::Advertised;
 use crate::error::chain_of;
 use crate::host::{hostname, load_balancer, memory_bytes};
@@ -60,32 +60,32 @@ use crate::networks::VXLAN_OPTION;
 const DEVICES_MAX: usize = 1000;
 
 /// So many containers are removed at once.
-const REMOVALS: usize = 16;
+const MAX_CONCURRENT_REMOVALS: usize = 16;
 
 /// Concurrent container creations and starts per CPU; they also wait for the disk and the kernel.
-const STARTS_EACH: usize = 4;
+const STARTS_PER_CPU: usize = 4;
 
 /// Concurrent container observations.
-const LOOKS: usize = 4;
+const MAX_CONCURRENT_OBSERVES: usize = 4;
 
 /// How many failures of networks that are no longer assigned are remembered.
-const LACKED_MAX: usize = 32;
+const MAX_REMEMBERED_FAILURES: usize = 32;
 
 /// One machine.
 pub(crate) struct NodeExecutor {
-    machine: Arc<Machine>,
+    machine: Arc<ExecutorState>,
     upgrader: Option<Arc<dyn Upgrader>>,
 }
 
 /// What all controllers share.
-struct Machine {
+struct ExecutorState {
     runtime: Runtime,
     /// Container IDs by task, loaded on first use. Only the executor creates task containers.
     containers: Mutex<Option<HashMap<TaskId, String>>>,
     /// The networks assigned to this node.
     networks: Mutex<Networks>,
     /// The endpoints and services on those networks.
-    residents: Mutex<network::Residents>,
+    residents: Mutex<network::EndpointCache>,
     /// The ports of the routing mesh.
     ports: Mutex<HeldPorts>,
     /// Notified when standalone containers, and so their ports, are added or removed.
@@ -93,11 +93,11 @@ struct Machine {
     /// Wakes tasks that wait for container changes.
     watcher: watch::Watcher,
     /// Limits concurrent creations and starts.
-    starts: Turns,
+    starts: Limiter,
     /// Limits concurrent removals.
-    removals: Turns,
+    removals: Limiter,
     /// Limits concurrent observations.
-    looks: Turns,
+    looks: Limiter,
     /// The images of tasks.
     pulls: pulls::Pulls,
     /// Advertised settings that override the stored ones.
@@ -112,7 +112,7 @@ struct Machine {
 #[derive(Debug, Default)]
 struct Networks {
     /// Networks that are set up on this node.
-    here: HashMap<NetworkId, Assigned>,
+    here: HashMap<NetworkId, AssignedNetworkInfo>,
     /// Networks that failed permanently, with the reason.
     refused: HashMap<NetworkId, String>,
     /// Those that could not be made when that was tried last, and why.
@@ -174,7 +174,7 @@ impl Networks {
 
     /// Records which networks are missing, and the error of the data plane as a whole, if any. Networks that were
     /// already set up remain.
-    fn note(&mut self, wanted: &[AssignedNetwork], error: Option<String>) {
+    fn record_failures(&mut self, wanted: &[AssignedNetwork], error: Option<String>) {
         if let Some(reason) = &error {
             let missing = wanted.iter().filter(|network| !self.here.contains_key(&network.id));
             self.failed.extend(missing.map(|network| (network.id.clone(), reason.clone())));
@@ -185,7 +185,7 @@ impl Networks {
             |id: &NetworkId| wanted.iter().any(|network| network.id == *id) || lacking.iter().any(|(of, _)| *of == id);
         self.lacked.retain(|(id, _)| !is_decided(id));
         // Bounded, because the node is not told when the swarm removes a network.
-        self.lacked.drain(..self.lacked.len().saturating_sub(LACKED_MAX));
+        self.lacked.drain(..self.lacked.len().saturating_sub(MAX_REMEMBERED_FAILURES));
         self.lacked.extend(lacking.into_iter().map(|(id, reason)| (id.clone(), reason.clone())));
     }
 }
@@ -199,7 +199,7 @@ impl NodeExecutor {
     pub(crate) fn new(runtime: Runtime, registries: Registries, advertised: Advertised) -> std::io::Result<Self> {
         let watcher = watch::Watcher::new()?;
         let pulls = pulls::Pulls::new(runtime.clone(), registries);
-        let machine = Machine {
+        let machine = ExecutorState {
             runtime,
             containers: Mutex::default(),
             networks: Mutex::default(),
@@ -207,9 +207,9 @@ impl NodeExecutor {
             ports: Mutex::default(),
             stirred: Arc::default(),
             watcher,
-            starts: Turns::new(STARTS_EACH * processor_count()),
-            removals: Turns::new(REMOVALS),
-            looks: Turns::new(LOOKS),
+            starts: Limiter::new(STARTS_PER_CPU * processor_count()),
+            removals: Limiter::new(MAX_CONCURRENT_REMOVALS),
+            looks: Limiter::new(MAX_CONCURRENT_OBSERVES),
             pulls,
             advertised,
             tried: Arc::default(),
@@ -224,27 +224,27 @@ impl NodeExecutor {
     }
 
     /// To be notified when single containers have come or gone.
-    pub(crate) fn stirred(&self) -> Arc<Notify> {
+    pub(crate) fn container_change_notify(&self) -> Arc<Notify> {
         Arc::clone(&self.machine.stirred)
     }
 
     /// The pull metrics, which keep updating.
-    pub(crate) fn pulled(&self) -> Pulled {
-        self.machine.pulls.pulled()
+    pub(crate) fn pull_metrics(&self) -> PullMetrics {
+        self.machine.pulls.metrics()
     }
 }
 
-impl Machine {
+impl ExecutorState {
     fn networks(&self) -> MutexGuard<'_, Networks> {
         self.networks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Where a container's own files are.
-    fn directory_of(&self, id: &str) -> PathBuf {
+    fn container_directory(&self, id: &str) -> PathBuf {
         self.runtime.roots().root.join("containers").join(id)
     }
 
-    fn residents(&self) -> MutexGuard<'_, network::Residents> {
+    fn residents(&self) -> MutexGuard<'_, network::EndpointCache> {
         self.residents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -254,13 +254,14 @@ impl Machine {
 
     /// Probes in the background that datagrams reach other nodes through the tunnels. Once a node has answered, the
     /// probe is not repeated until the agent restarts.
-    fn try_checksums(&self) {
+    fn spawn_checksum_probe(&self) {
         if self.tried.swap(true, Ordering::Relaxed) {
             return;
         }
         let (net, tried) = (self.runtime.net().clone(), Arc::clone(&self.tried));
         let work = move || {
-            let has_answer = net.try_checksums().inspect_err(|error| tracing::debug!(%error, "checksum probe failed"));
+            let has_answer =
+                net.probe_and_fix_checksums().inspect_err(|error| tracing::debug!(%error, "checksum probe failed"));
             tried.store(has_answer.unwrap_or(false), Ordering::Relaxed);
         };
         if std::thread::Builder::new().name("checksums".to_owned()).spawn(work).is_err() {
@@ -268,13 +269,13 @@ impl Machine {
         }
     }
 
-    fn assigned(&self, network: &str) -> Option<Assigned> {
+    fn assigned_network(&self, network: &str) -> Option<AssignedNetworkInfo> {
         self.networks().here.get(network).cloned()
     }
 
     /// Runs `work` that creates swarm resources, unless the node has left. Started work continues even if its future is
     /// dropped; `leave` waits for it, and nothing starts afterwards.
-    fn making<T>(&self, work: impl FnOnce() -> Result<T, ExecutorError>) -> Result<T, ExecutorError> {
+    fn run_unless_left<T>(&self, work: impl FnOnce() -> Result<T, ExecutorError>) -> Result<T, ExecutorError> {
         let left = self.left.read().unwrap_or_else(PoisonError::into_inner);
         match *left {
             true => Err(ExecutorError::Fatal("this node has left the swarm".to_owned())),
@@ -287,7 +288,7 @@ impl Machine {
         let mut containers = self.containers.lock().unwrap_or_else(PoisonError::into_inner);
         if containers.is_none() {
             // Found by label, since containers can be renamed.
-            let found = self.runtime.labelled(TASK_LABEL).map_err(of_runtime)?;
+            let found = self.runtime.labelled(TASK_LABEL).map_err(from_runtime_error)?;
             *containers = Some(found.into_iter().map(|(task, id)| (task.into(), id)).collect());
         }
         Ok(containers)
@@ -300,12 +301,12 @@ impl Machine {
         match self.runtime.resolve(id) {
             Ok(id) => Ok(Some(id)),
             Err(error) if error.is_not_found() => Ok(None),
-            Err(error) => Err(of_runtime(error)),
+            Err(error) => Err(from_runtime_error(error)),
         }
     }
 
     /// Notes which container a task has now.
-    fn note_container(&self, task: &Task, id: Option<String>) {
+    fn set_task_container(&self, task: &Task, id: Option<String>) {
         let mut containers = self.containers.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(known) = containers.as_mut() else { return };
         match id {
@@ -315,21 +316,21 @@ impl Machine {
     }
 }
 
-fn of_runtime(error: skep_runtime::Error) -> ExecutorError {
+fn from_runtime_error(error: skep_runtime::Error) -> ExecutorError {
     match error.is_retryable() {
         true => ExecutorError::Temporary(chain_of(&error)),
         false => ExecutorError::Fatal(chain_of(&error)),
     }
 }
 
-fn of_engine(error: crate::Error) -> ExecutorError {
+fn from_engine_error(error: crate::Error) -> ExecutorError {
     match error.is_retryable() {
         true => ExecutorError::Temporary(chain_of(&error)),
         false => ExecutorError::Fatal(chain_of(&error)),
     }
 }
 
-fn of_net(error: skep_net::Error) -> ExecutorError {
+fn from_net_error(error: skep_net::Error) -> ExecutorError {
     match error.is_retryable() {
         true => ExecutorError::Temporary(chain_of(&error)),
         false => ExecutorError::Fatal(chain_of(&error)),
@@ -349,7 +350,7 @@ async fn blocking<T: Send + 'static>(
 
 /// Like [`blocking`], on a dedicated thread, for work that can take as long as a container likes. That is cheaper than
 /// occupying the runtime's limited pool.
-async fn waiting<T: Send + 'static>(
+async fn run_on_own_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ExecutorError> + Send + 'static,
 ) -> Result<T, ExecutorError> {
     let span = tracing::Span::current();
@@ -368,9 +369,9 @@ impl Executor for NodeExecutor {
         blocking(move || {
             let cpus = i64::try_from(processor_count()).unwrap_or(i64::MAX);
             // Where it cannot be read, the managers go by what they were told before.
-            let mut told = Told::load(&machine.runtime.roots().root).map_err(of_engine)?;
-            told.change(&machine.advertised).map_err(of_engine)?;
-            let around = machine.runtime.net().surroundings(data_path).map_err(of_net)?;
+            let mut told = AdvertisedState::load(&machine.runtime.roots().root).map_err(from_engine_error)?;
+            told.apply_changes(&machine.advertised).map_err(from_engine_error)?;
+            let around = machine.runtime.net().underlay_info(data_path).map_err(from_net_error)?;
             Ok(NodeDescription {
                 hostname: hostname(),
                 platform: Some(Platform { architecture: std::env::consts::ARCH.to_owned(), os: "linux".to_owned() }),
@@ -393,14 +394,16 @@ impl Executor for NodeExecutor {
         .await
     }
 
-    async fn configure_network(&self, network: &NodeNetwork) -> Result<Configured, ExecutorError> {
+    async fn configure_network(&self, network: &NodeNetwork) -> Result<NetworkConfigResult, ExecutorError> {
         let (machine, network) = (Arc::clone(&self.machine), network.clone());
         blocking(move || {
-            machine.making(|| {
+            machine.run_unless_left(|| {
                 let result = network::configure(&machine, &network);
-                machine.networks().note(&network.tables.networks, result.as_ref().err().map(ToString::to_string));
+                machine
+                    .networks()
+                    .record_failures(&network.tables.networks, result.as_ref().err().map(ToString::to_string));
                 let outcomes = machine.networks().outcomes(&network.tables.networks);
-                machine.runtime.net().note_outcomes(&outcomes);
+                machine.runtime.net().store_network_outcomes(&outcomes);
                 result
             })
         })
@@ -420,7 +423,7 @@ impl Executor for NodeExecutor {
         loop {
             self.machine.stirred.notified().await;
             let machine = Arc::clone(&self.machine);
-            if blocking(move || Ok(listeners::has_news(&machine))).await.unwrap_or_default() {
+            if blocking(move || Ok(listeners::standalone_ports_changed(&machine))).await.unwrap_or_default() {
                 return;
             }
         }
@@ -445,7 +448,7 @@ impl Executor for NodeExecutor {
     async fn present_tasks(&self) -> Result<Vec<TaskId>, ExecutorError> {
         let machine = Arc::clone(&self.machine);
         blocking(move || {
-            let found = machine.runtime.labelled(TASK_LABEL).map_err(of_runtime)?;
+            let found = machine.runtime.labelled(TASK_LABEL).map_err(from_runtime_error)?;
             Ok(found.into_iter().map(|(task, _)| task.into()).collect())
         })
         .await
@@ -456,7 +459,7 @@ impl Executor for NodeExecutor {
     }
 
     fn meet(&self, peers: Arc<dyn ImagePeers>) {
-        self.machine.pulls.sharing.meet(peers);
+        self.machine.pulls.sharing.set_peers(peers);
     }
 
     fn upgrader(&self) -> Option<Arc<dyn Upgrader>> {
@@ -470,7 +473,7 @@ impl Executor for NodeExecutor {
     async fn examine_network(&self, repair: bool) -> Result<Vec<u8>, ExecutorError> {
         let machine = Arc::clone(&self.machine);
         blocking(move || {
-            let mut found = machine.runtime.examine_network(repair).map_err(of_runtime)?;
+            let mut found = machine.runtime.examine_network(repair).map_err(from_runtime_error)?;
             found.extend(machine.networks().findings());
             serde_json::to_vec(&found).map_err(|error| ExecutorError::Fatal(error.to_string()))
         })
@@ -486,15 +489,20 @@ impl Executor for NodeExecutor {
         blocking(move || {
             let mut left = machine.left.write().unwrap_or_else(PoisonError::into_inner);
             *left = true;
-            machine.runtime.net().pass_over_own_tasks();
+            machine.runtime.net().drain_local_tasks();
             // One that cannot be removed keeps neither the others nor the networks.
-            let containers = machine.runtime.labelled(TASK_LABEL).map_err(of_runtime)?;
+            let containers = machine.runtime.labelled(TASK_LABEL).map_err(from_runtime_error)?;
             let mut removed = Vec::with_capacity(containers.len());
-            parallel::each(&containers, REMOVALS, |(_, id)| remove(&machine.runtime, id), |one| removed.push(one));
+            parallel::each(
+                &containers,
+                MAX_CONCURRENT_REMOVALS,
+                |(_, id)| remove_container(&machine.runtime, id),
+                |one| removed.push(one),
+            );
             *machine.networks() = Networks::default();
             machine.ports().retain(&[]);
-            network::make_own(machine.runtime.net(), &[]);
-            machine.runtime.net().teardown_node().map_err(of_net)?;
+            network::reconcile_node_local_networks(machine.runtime.net(), &[]);
+            machine.runtime.net().teardown_node().map_err(from_net_error)?;
             removed.into_iter().collect()
         })
         .await
@@ -502,11 +510,11 @@ impl Executor for NodeExecutor {
 }
 
 /// Removes a container with its anonymous volumes; one that is gone already is removed.
-fn remove(runtime: &Runtime, id: &str) -> Result<(), ExecutorError> {
+fn remove_container(runtime: &Runtime, id: &str) -> Result<(), ExecutorError> {
     match runtime.remove(id, &RemoveOptions { force: true, volumes: true }) {
         Ok(()) => Ok(()),
         Err(error) if error.is_not_found() => Ok(()),
-        Err(error) => Err(of_runtime(error)),
+        Err(error) => Err(from_runtime_error(error)),
     }
 }
 
@@ -526,7 +534,10 @@ mod tests {
         let registries: Registries = Box::new(|| Ok(PullOptions::default()));
         let executor = NodeExecutor::new(runtime, registries, Advertised::default()).unwrap();
         let machine = &executor.machine;
-        assert!(machine.making(|| Ok(machine.left.try_write().is_err())).unwrap(), "who leaves has to wait for it");
+        assert!(
+            machine.run_unless_left(|| Ok(machine.left.try_write().is_err())).unwrap(),
+            "who leaves has to wait for it"
+        );
         executor.leave().await.unwrap();
         let late = executor.configure_network(&NodeNetwork::default()).await;
         assert!(late.is_err_and(|error| error.to_string().contains("has left the swarm")));

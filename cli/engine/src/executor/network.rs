@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
-use skep_cluster::executor::{Configured, ExecutorError, NodeNetwork};
+use skep_cluster::executor::{ExecutorError, NetworkConfigResult, NodeNetwork};
 use skep_cluster::model::{self, AssignedNetwork, NetworkEndpoint, NetworkKey, NetworkReport, NetworkService};
 use skep_common::keyed_map::{Keyed, KeyedSet};
 use skep_net::{
-    Balance, Endpoints, Error, HostPort, Net, NetworkDriver, NetworkId, NetworkSpec, NodeIntent, NumberedSeal,
-    OverlayEndpoint, OverlayIntent, PublishedPort, Seal, SealedPeer, ServiceId, ServiceIntent, Services,
+    Balance, EncryptedPeer, Endpoints, Error, HostPort, Net, NetworkDriver, NetworkId, NetworkSpec, NodeIntent,
+    NumberedEspKey, OverlayEndpoint, OverlayIntent, PublishedPort, Seal, ServiceId, ServiceIntent, Services,
 };
 
-use super::{Machine, Networks, listeners, of_net};
-use crate::convert::task_to_container::Assigned;
+use super::{ExecutorState, Networks, from_net_error, listeners};
+use crate::convert::task_to_container::AssignedNetworkInfo;
 use crate::error::chain_of;
 use crate::ports::net_protocol;
 
@@ -23,26 +23,26 @@ const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 /// In a second.
 const NANOSECONDS: i64 = 1_000_000_000;
 /// The minimum interval between checks of all containers' namespaces, so that a change costs only what it changes.
-const LOOKS_APART: Duration = Duration::from_secs(5);
+const NAMESPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Makes the data plane as it is assigned.
-pub(super) fn configure(machine: &Machine, network: &NodeNetwork) -> Result<Configured, ExecutorError> {
+pub(super) fn configure(machine: &ExecutorState, network: &NodeNetwork) -> Result<NetworkConfigResult, ExecutorError> {
     let tables = &network.tables;
     if tables.networks.is_empty() && tables.endpoints.is_empty() && network.data_path_addr.is_empty() {
         *machine.networks() = Networks::default();
-        *machine.residents() = Residents::default();
+        *machine.residents() = EndpointCache::default();
         machine.ports().retain(&[]);
-        make_own(machine.runtime.net(), &[]);
-        return machine.runtime.net().teardown_node().map(|()| Configured::default()).map_err(of_net);
+        reconcile_node_local_networks(machine.runtime.net(), &[]);
+        return machine.runtime.net().teardown_node().map(|()| NetworkConfigResult::default()).map_err(from_net_error);
     }
-    let (mut intent, mut refused) = intent(network, &mut machine.residents())?;
-    refused.extend(make_own(machine.runtime.net(), &tables.networks));
-    let deaf = listeners::settle(machine, &mut intent);
-    if machine.networks().looked.is_none_or(|at| at.elapsed() > LOOKS_APART) {
+    let (mut intent, mut refused) = build_intent(network, &mut machine.residents())?;
+    refused.extend(reconcile_node_local_networks(machine.runtime.net(), &tables.networks));
+    let deaf = listeners::reserve_mesh_ports(machine, &mut intent);
+    if machine.networks().looked.is_none_or(|at| at.elapsed() > NAMESPACE_CHECK_INTERVAL) {
         machine.runtime.restore_namespaces();
         machine.networks().looked = Some(Instant::now());
     }
-    let report = machine.runtime.net().apply_node(&intent).map_err(of_net)?;
+    let report = machine.runtime.net().apply_node(&intent).map_err(from_net_error)?;
     for (protocol, port) in deaf.iter().filter(|_| report.operations > 0) {
         tracing::warn!(port, %protocol, "a process on this node listens on a port that is forwarded to a service, \
                          and will receive no traffic");
@@ -70,11 +70,14 @@ pub(super) fn configure(machine: &Machine, network: &NodeNetwork) -> Result<Conf
         failed.retain(|id, _| !known.here.contains_key(id));
         let is_here = |id: &model::NetworkId| !refused.contains_key(id) && !failed.contains_key(id);
         let here = tables.networks.iter().filter(|network| is_here(&network.id));
-        let assigned =
-            |of: &AssignedNetwork| Assigned { name: of.name.clone(), ingress: of.ingress, own: !of.driver.is_empty() };
+        let assigned = |of: &AssignedNetwork| AssignedNetworkInfo {
+            name: of.name.clone(),
+            ingress: of.ingress,
+            own: !of.driver.is_empty(),
+        };
         let here = here.map(|of| (of.id.clone(), assigned(of))).collect();
         let before = std::mem::take(&mut *known);
-        let incomplete = incomplete(&report.left_out, &before.incomplete);
+        let incomplete = incomplete_networks(&report.left_out, &before.incomplete);
         let displaced = report.displaced.iter().map(|taken| (taken.protocol, taken.port)).collect();
         *known =
             Networks { here, refused, failed: failed.clone(), incomplete, error: None, clashing, displaced, ..before };
@@ -93,15 +96,15 @@ pub(super) fn configure(machine: &Machine, network: &NodeNetwork) -> Result<Conf
     if report.operations > 0 {
         tracing::debug!(operations = report.operations, "data plane changed");
     } else {
-        machine.try_checksums();
+        machine.spawn_checksum_probe();
     }
     // Include all of them: the text is compared to detect that the errors are unchanged.
     let trouble = (!troubles.is_empty()).then(|| troubles.join("; "));
-    Ok(Configured { missing, trouble, changes: report.operations })
+    Ok(NetworkConfigResult { missing, trouble, changes: report.operations })
 }
 
 /// One reason for each network from which something is left out. The log has those that are not `known`.
-fn incomplete(
+fn incomplete_networks(
     left_out: &[(NetworkId, Error)],
     known: &HashMap<model::NetworkId, String>,
 ) -> HashMap<model::NetworkId, String> {
@@ -113,14 +116,17 @@ fn incomplete(
 }
 
 /// What is in the way of the swarm's networks on this machine.
-pub(super) fn report(machine: &Machine) -> NetworkReport {
-    let listened = listeners::told(machine);
+pub(super) fn report(machine: &ExecutorState) -> NetworkReport {
+    let listened = listeners::ports_to_report(machine);
     let failures = machine.networks().lacked.iter().map(|(id, reason)| (id.to_string(), reason.clone())).collect();
     NetworkReport { listened, failures }
 }
 
 /// Creates and removes this host's part of the swarm's non-overlay networks. Returns the reasons for those that failed.
-pub(super) fn make_own(net: &Net, assigned: &[AssignedNetwork]) -> HashMap<model::NetworkId, String> {
+pub(super) fn reconcile_node_local_networks(
+    net: &Net,
+    assigned: &[AssignedNetwork],
+) -> HashMap<model::NetworkId, String> {
     let own: Vec<&AssignedNetwork> = assigned.iter().filter(|network| !network.driver.is_empty()).collect();
     let present = net.networks().list().unwrap_or_default();
     for gone in present.iter().filter(|network| network.is_swarms) {
@@ -167,29 +173,30 @@ pub(super) fn mesh_ports<'a>(
     held.collect()
 }
 
-fn bad(what: &str, value: &str) -> ExecutorError {
+fn invalid_assignment(what: &str, value: &str) -> ExecutorError {
     ExecutorError::Fatal(format!("the managers assigned {what} {value:?}, which is invalid"))
 }
 
-fn address(text: &str) -> Result<Ipv4Addr, ExecutorError> {
-    text.split('/').next().unwrap_or_default().parse().map_err(|_| bad("the address", text))
+fn parse_address(text: &str) -> Result<Ipv4Addr, ExecutorError> {
+    text.split('/').next().unwrap_or_default().parse().map_err(|_| invalid_assignment("the address", text))
 }
 
 fn network_id(text: &str) -> Result<NetworkId, ExecutorError> {
-    NetworkId::new(text).map_err(of_net)
+    NetworkId::new(text).map_err(from_net_error)
 }
 
 /// Builds the intent, and returns the networks left out of it with the reason: an invalid one must not block the
 /// others. Local containers are not listed; they connect by themselves.
-fn intent(
+fn build_intent(
     network: &NodeNetwork,
-    known: &mut Residents,
+    known: &mut EndpointCache,
 ) -> Result<(NodeIntent, HashMap<model::NetworkId, String>), ExecutorError> {
     let mut refused = HashMap::new();
-    let mut intent = NodeIntent::new(network.node_id.to_string(), address(&network.data_path_addr)?);
+    let mut intent = NodeIntent::new(network.node_id.to_string(), parse_address(&network.data_path_addr)?);
     let tables = &network.tables;
     let port = tables.data_path_port;
-    intent.data_path_port = u16::try_from(port).map_err(|_| bad("the data path port", &port.to_string()))?;
+    intent.data_path_port =
+        u16::try_from(port).map_err(|_| invalid_assignment("the data path port", &port.to_string()))?;
     intent.underlay_mtu = Some(tables.underlay_mtu).filter(|mtu| *mtu > 0);
     intent.untranslated = tables.untranslated;
     for assigned in tables.networks.iter().filter(|network| network.driver.is_empty()) {
@@ -202,19 +209,19 @@ fn intent(
         }
     }
     (intent.endpoints, intent.services) = (known.endpoints(network), known.services(network));
-    intent.sealed = sealed_peers(&intent, &network.keys);
+    intent.sealed = encrypted_peers(&intent, &network.keys);
     Ok((intent, refused))
 }
 
 /// The last assigned endpoints and services with their parsed form, so that only the few changed ones among thousands
 /// are parsed again.
 #[derive(Default)]
-pub(super) struct Residents {
+pub(super) struct EndpointCache {
     endpoints: (KeyedSet<NetworkEndpoint>, Endpoints),
     services: (KeyedSet<NetworkService>, Services),
 }
 
-impl Residents {
+impl EndpointCache {
     fn endpoints(&mut self, network: &NodeNetwork) -> Endpoints {
         let ((known, read), assigned) = (&mut self.endpoints, &network.tables.endpoints);
         // This node's balancers come with their networks.
@@ -252,14 +259,14 @@ impl Residents {
 }
 
 /// The other nodes on encrypted overlays, with the keys between them and this one. None, if the keys are not known now.
-fn sealed_peers(intent: &NodeIntent, keys: &[NetworkKey]) -> Option<Vec<SealedPeer>> {
+fn encrypted_peers(intent: &NodeIntent, keys: &[NetworkKey]) -> Option<Vec<EncryptedPeer>> {
     let own = intent.data_path_address;
     let sending = keys.get(keys.len().saturating_sub(2))?;
-    let seal = |key: &NetworkKey, from, to| NumberedSeal { number: key.number, seal: Seal(key.between(from, to)) };
+    let seal = |key: &NetworkKey, from, to| NumberedEspKey { number: key.number, seal: Seal(key.between(from, to)) };
     let encrypted = intent.networks.iter().filter(|network| network.encrypted);
-    let on_them = encrypted.flat_map(|network| intent.endpoints.on(&network.id));
+    let on_them = encrypted.flat_map(|network| intent.endpoints.on_network(&network.id));
     let nodes: BTreeSet<Ipv4Addr> = on_them.map(|endpoint| endpoint.node_address).filter(|node| *node != own).collect();
-    let peer = |node| SealedPeer {
+    let peer = |node| EncryptedPeer {
         node,
         outgoing: seal(sending, own, node),
         incoming: keys.iter().map(|key| seal(key, node, own)).collect(),
@@ -268,11 +275,11 @@ fn sealed_peers(intent: &NodeIntent, keys: &[NetworkKey]) -> Option<Vec<SealedPe
 }
 
 fn overlay(assigned: &AssignedNetwork, keeps_source: bool) -> Result<OverlayIntent, ExecutorError> {
-    let net = |text: &String| text.parse::<Ipv4Net>().map_err(|_| bad("the subnet", text));
+    let net = |text: &String| text.parse::<Ipv4Net>().map_err(|_| invalid_assignment("the subnet", text));
     let subnet = net(&assigned.subnet)?;
     let more = assigned.more_subnets.iter().map(net);
     let mtu = match assigned.driver_options.get(MTU_OPTION) {
-        Some(text) => Some(text.parse().map_err(|_| bad("the MTU", text))?),
+        Some(text) => Some(text.parse().map_err(|_| invalid_assignment("the MTU", text))?),
         None => None,
     };
     Ok(OverlayIntent {
@@ -281,9 +288,9 @@ fn overlay(assigned: &AssignedNetwork, keeps_source: bool) -> Result<OverlayInte
         subnet,
         ipv6_subnet: match assigned.ipv6_subnet.as_str() {
             "" => None,
-            text => Some(text.parse().map_err(|_| bad("the IPv6 subnet", text))?),
+            text => Some(text.parse().map_err(|_| invalid_assignment("the IPv6 subnet", text))?),
         },
-        gateway: address(&assigned.gateway)?,
+        gateway: parse_address(&assigned.gateway)?,
         more_subnets: more.collect::<Result<_, _>>()?,
         vni: assigned.vni,
         ingress: assigned.ingress,
@@ -293,7 +300,7 @@ fn overlay(assigned: &AssignedNetwork, keeps_source: bool) -> Result<OverlayInte
         encrypted: model::is_encrypted(&assigned.driver_options).map_err(ExecutorError::Fatal)?,
         lb_address: match assigned.lb_address.as_str() {
             "" => None,
-            text => Some(address(text)?),
+            text => Some(parse_address(text)?),
         },
     })
 }
@@ -301,8 +308,8 @@ fn overlay(assigned: &AssignedNetwork, keeps_source: bool) -> Result<OverlayInte
 fn overlay_endpoint(endpoint: &NetworkEndpoint) -> Result<OverlayEndpoint, ExecutorError> {
     Ok(OverlayEndpoint {
         network: network_id(&endpoint.network_id)?,
-        address: address(&endpoint.address)?,
-        node_address: address(&endpoint.node_addr)?,
+        address: parse_address(&endpoint.address)?,
+        node_address: parse_address(&endpoint.node_addr)?,
         service: service_id(&endpoint.service_id)?,
         serving: endpoint.serving && !endpoint.draining,
         draining: endpoint.draining,
@@ -313,18 +320,18 @@ fn overlay_endpoint(endpoint: &NetworkEndpoint) -> Result<OverlayEndpoint, Execu
 fn service_id(text: &str) -> Result<Option<ServiceId>, ExecutorError> {
     match text {
         "" => Ok(None),
-        text => ServiceId::new(text).map(Some).map_err(of_net),
+        text => ServiceId::new(text).map(Some).map_err(from_net_error),
     }
 }
 
 fn overlay_service(service: &NetworkService) -> Result<ServiceIntent, ExecutorError> {
-    let number = |value: u32| u16::try_from(value).map_err(|_| bad("the port", &value.to_string()));
+    let number = |value: u32| u16::try_from(value).map_err(|_| invalid_assignment("the port", &value.to_string()));
     let mut ports = Vec::new();
     for published in &service.ports {
         ports.push(PublishedPort {
             host_ip: match published.host_ip.as_str() {
                 "" => None,
-                text => Some(text.parse().map_err(|_| bad("the host address", text))?),
+                text => Some(text.parse().map_err(|_| invalid_assignment("the host address", text))?),
             },
             published: number(published.published_port)?,
             target: number(published.target_port)?,
@@ -333,13 +340,13 @@ fn overlay_service(service: &NetworkService) -> Result<ServiceIntent, ExecutorEr
         });
     }
     Ok(ServiceIntent {
-        id: ServiceId::new(service.service_id.as_str()).map_err(of_net)?,
+        id: ServiceId::new(service.service_id.as_str()).map_err(from_net_error)?,
         name: service.name.clone(),
         aliases: service.aliases.clone(),
         network: network_id(&service.network_id)?,
         vip: match service.vip.as_str() {
             "" => None,
-            text => Some(address(text)?),
+            text => Some(parse_address(text)?),
         },
         balance: match service.balance {
             model::Balance::RoundRobin => Balance::RoundRobin,
@@ -356,7 +363,7 @@ fn overlay_service(service: &NetworkService) -> Result<ServiceIntent, ExecutorEr
 mod tests {
     use skep_cluster::model::NetworkTables;
 
-    use super::super::LACKED_MAX;
+    use super::super::MAX_REMEMBERED_FAILURES;
     use super::*;
 
     #[test]
@@ -414,7 +421,7 @@ mod tests {
                 }]),
             },
         };
-        let (intent, refused) = intent(&network, &mut Residents::default()).unwrap();
+        let (intent, refused) = build_intent(&network, &mut EndpointCache::default()).unwrap();
         assert!(refused.is_empty());
         let peers = intent.sealed.unwrap();
         assert_eq!(peers.len(), 1, "one other node is on the encrypted network");
@@ -438,13 +445,13 @@ mod tests {
             let (network_id, task_id) = ("net1".into(), "t".into());
             Arc::new(NetworkEndpoint { network_id, address, node_addr, task_id, serving, ..NetworkEndpoint::default() })
         };
-        let (mut network, mut known) = (NodeNetwork::default(), Residents::default());
+        let (mut network, mut known) = (NodeNetwork::default(), EndpointCache::default());
         network.tables.endpoints = [2, 4, 5, 6].into_iter().map(|last| endpoint(last, false)).collect();
         let before = known.endpoints(&network);
         network.tables.endpoints.retain(|endpoint| endpoint.address.ends_with(['5', '6']));
         network.tables.endpoints.extend([endpoint(3, false), endpoint(5, true)]);
         let after = known.endpoints(&network);
-        assert_eq!(after, Residents::default().endpoints(&network));
+        assert_eq!(after, EndpointCache::default().endpoints(&network));
         assert!(Arc::ptr_eq(before.iter().next_back().unwrap(), after.iter().next_back().unwrap()));
     }
 
@@ -455,7 +462,7 @@ mod tests {
     #[test]
     fn nonsense_is_refused() {
         let network = NodeNetwork { data_path_addr: "nowhere".to_owned(), ..NodeNetwork::default() };
-        assert!(intent(&network, &mut Residents::default()).is_err());
+        assert!(build_intent(&network, &mut EndpointCache::default()).is_err());
     }
 
     #[test]
@@ -491,7 +498,7 @@ mod tests {
             },
             ..NodeNetwork::default()
         };
-        let (intent, refused) = intent(&network, &mut Residents::default()).unwrap();
+        let (intent, refused) = build_intent(&network, &mut EndpointCache::default()).unwrap();
         assert_eq!((intent.networks.len(), intent.endpoints.len()), (1, 1));
         assert!(refused["odd"].contains("the MTU \"x\""), "{refused:?}");
         assert!(refused["secret"].contains("encrypt"), "{refused:?}");
@@ -503,21 +510,25 @@ mod tests {
         let lacked = |known: &Networks| known.lacked.iter().map(|(id, _)| id.to_string()).collect::<Vec<_>>();
         let refused = [("lost".into(), "no such settings".to_owned())].into();
         let mut known = Networks { refused, ..Networks::default() };
-        known.note(&assigned("lost"), None);
+        known.record_failures(&assigned("lost"), None);
         assert!(known.findings()[0].problem.ends_with("as the swarm specifies: no such settings"));
         known.refused.clear();
         assert_eq!(known.findings(), []);
-        known.note(&[], None);
+        known.record_failures(&[], None);
         assert_eq!(lacked(&known), ["lost"], "its task ended by that");
-        known.note(&assigned("lost"), None);
+        known.record_failures(&assigned("lost"), None);
         assert!(known.lacked.is_empty());
 
-        for number in 0..=LACKED_MAX {
+        for number in 0..=MAX_REMEMBERED_FAILURES {
             known.refused = [(number.to_string().as_str().into(), "no VXLAN".to_owned())].into();
-            known.note(&[], None);
+            known.record_failures(&[], None);
         }
         known.refused.clear();
-        known.note(&[], None);
-        assert_eq!((lacked(&known).len(), lacked(&known)[0].as_str()), (LACKED_MAX, "1"), "the oldest are forgotten");
+        known.record_failures(&[], None);
+        assert_eq!(
+            (lacked(&known).len(), lacked(&known)[0].as_str()),
+            (MAX_REMEMBERED_FAILURES, "1"),
+            "the oldest are forgotten"
+        );
     }
 }

@@ -137,7 +137,7 @@ impl World {
     /// How many tasks could not have their image, as it is told.
     fn failures(&self) -> String {
         let (mut registry, mut told) = (Registry::default(), String::new());
-        self.executor.machine.pulls.pulled().register(&mut registry);
+        self.executor.machine.pulls.metrics().register(&mut registry);
         encode(&mut told, &registry).unwrap();
         let line = told.lines().find_map(|line| line.strip_prefix("skep_image_pull_failures_total "));
         line.unwrap().to_owned()
@@ -213,7 +213,7 @@ async fn other_nodes_get_what_an_image_consists_of_and_nothing_else() {
     }
     assert!(read(&image, &other).await.is_err());
     assert!(read(&other, &Digest::of(&world.image.layer)).await.is_err(), "it is another image's");
-    let pull = sharing.begin(&other);
+    let pull = sharing.register_pull(&other);
     let (waited, ()) = tokio::join!(read(&other, &other), async { drop(pull) });
     assert!(waited.is_err(), "the pull has ended without it");
 }

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use tracing::field::Empty;
 
 use super::blocking;
-use super::images::Sharing;
+use super::images::ImageSharing;
 use crate::error::chain_of;
 use crate::images;
 
@@ -32,58 +32,58 @@ use crate::images;
 pub type Registries = Box<dyn Fn() -> Result<PullOptions, PullError> + Send + Sync>;
 
 /// The delay before pulled images are synced to disk, so that tasks start first.
-const SETTLED_AFTER: Duration = Duration::from_secs(10);
+const SYNC_DELAY: Duration = Duration::from_secs(10);
 
 /// How long a failed pull is cached: long enough for all tasks of a service to arrive, and short enough to notice soon
 /// that the registry is back.
-const FAILURE_REMEMBERED: Duration = Duration::from_secs(10);
+const FAILURE_CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// Histogram buckets for pull durations, in seconds. A large image may take minutes.
-const PULL_TIMES: [f64; 10] = [0.1, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 180.0, 600.0];
+const PULL_SECONDS_BUCKETS: [f64; 10] = [0.1, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 180.0, 600.0];
 
 /// Identifies a pull by image and credentials.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Key {
+struct PullKey {
     image: String,
     registry_auth: String,
 }
 
 /// Look-ups of one image; locked while one is under way.
-type LookUps = Arc<tokio::sync::Mutex<Option<LookUp>>>;
+type PullSlot = Arc<tokio::sync::Mutex<Option<PullAttempt>>>;
 
 /// The last look-up of an image.
-struct LookUp {
+struct PullAttempt {
     ended: Instant,
-    outcome: Result<(), Refusal>,
+    outcome: Result<(), PullFailure>,
 }
 
 /// Why the image was not pulled.
 #[derive(Debug, Clone)]
-struct Refusal {
+struct PullFailure {
     reason: String,
     retryable: bool,
 }
 
-impl Refusal {
-    fn of(error: &PullError) -> Self {
+impl PullFailure {
+    fn from_pull_error(error: &PullError) -> Self {
         // What fails on this machine may work on another: the task is given back, so that the scheduler can move it.
         let elsewhere = error.kind() == ErrorKind::Internal;
         Self { reason: chain_of(error), retryable: error.is_retryable() && !elsewhere }
     }
 
-    fn for_good(error: &(dyn std::error::Error + 'static)) -> Self {
+    fn permanent(error: &(dyn std::error::Error + 'static)) -> Self {
         Self { reason: chain_of(error), retryable: false }
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for PullFailure {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(&self.reason)
     }
 }
 
-impl From<Refusal> for ExecutorError {
-    fn from(refusal: Refusal) -> Self {
+impl From<PullFailure> for ExecutorError {
+    fn from(refusal: PullFailure) -> Self {
         match refusal.retryable {
             true => Self::Temporary(refusal.reason),
             false => Self::Fatal(refusal.reason),
@@ -93,18 +93,18 @@ impl From<Refusal> for ExecutorError {
 
 /// Pull metrics. Clones share the counters.
 #[derive(Debug, Clone)]
-pub(crate) struct Pulled {
+pub(crate) struct PullMetrics {
     took: Histogram,
     failures: Counter,
 }
 
-impl Default for Pulled {
+impl Default for PullMetrics {
     fn default() -> Self {
-        Self { took: Histogram::new(PULL_TIMES), failures: Counter::default() }
+        Self { took: Histogram::new(PULL_SECONDS_BUCKETS), failures: Counter::default() }
     }
 }
 
-impl Pulled {
+impl PullMetrics {
     /// Registers the metrics.
     pub(crate) fn register(&self, registry: &mut Registry) {
         let took = "Time taken to pull the image of a task";
@@ -118,35 +118,35 @@ impl Pulled {
 pub(super) struct Pulls {
     runtime: Runtime,
     registries: Registries,
-    look_ups: Mutex<HashMap<Key, LookUps>>,
-    pulled: Pulled,
+    look_ups: Mutex<HashMap<PullKey, PullSlot>>,
+    pulled: PullMetrics,
     /// Whether a sync to disk is scheduled.
     settling: Arc<AtomicBool>,
     /// What nodes have of each other's images.
-    pub(super) sharing: Sharing,
+    pub(super) sharing: ImageSharing,
 }
 
 impl Pulls {
     /// Into this machine's store, from registries asked so.
     pub(super) fn new(runtime: Runtime, registries: Registries) -> Self {
-        let sharing = Sharing::new(runtime.images().clone());
-        let (pulled, settling) = (Pulled::default(), Arc::default());
+        let sharing = ImageSharing::new(runtime.images().clone());
+        let (pulled, settling) = (PullMetrics::default(), Arc::default());
         let pulls = Self { runtime, registries, look_ups: Mutex::default(), pulled, settling, sharing };
         // The last agent may have ended before it could.
-        pulls.settle_soon();
+        pulls.schedule_sync();
         pulls
     }
 
     /// Schedules a background sync, so that the current images survive a power cut.
-    fn settle_soon(&self) {
+    fn schedule_sync(&self) {
         if self.settling.swap(true, Ordering::Relaxed) {
             return;
         }
         let (images, settling) = (self.runtime.images().clone(), Arc::clone(&self.settling));
         let work = move || {
-            thread::sleep(SETTLED_AFTER);
+            thread::sleep(SYNC_DELAY);
             settling.store(false, Ordering::Relaxed);
-            if let Err(error) = images.settle() {
+            if let Err(error) = images.make_durable() {
                 tracing::warn!(error = chain_of(&error), "cannot sync images to disk; a power cut could lose them");
             }
         };
@@ -159,7 +159,7 @@ impl Pulls {
     ///
     /// # Errors
     /// The image is neither here nor delivered: `Temporary` where asking again later may help.
-    pub(super) async fn have(&self, image: &str, registry_auth: &str) -> Result<(), ExecutorError> {
+    pub(super) async fn ensure_image(&self, image: &str, registry_auth: &str) -> Result<(), ExecutorError> {
         let outcome = self.find_or_pull(image, registry_auth).await;
         if outcome.is_err() {
             self.pulled.failures.inc();
@@ -168,33 +168,33 @@ impl Pulls {
     }
 
     async fn find_or_pull(&self, image: &str, registry_auth: &str) -> Result<(), ExecutorError> {
-        if ImageId::whole(image).is_some() {
+        if ImageId::from_full_id(image).is_some() {
             let remedy = "load it on this node, or give the service the image's name instead of its id";
             let missing = || ExecutorError::Fatal(format!("No such image: {image}: {remedy}"));
-            return self.is_here(image).await?.then_some(()).ok_or_else(missing);
+            return self.is_local(image).await?.then_some(()).ok_or_else(missing);
         }
         let reference: Reference = image.parse().map_err(|error| ExecutorError::Fatal(chain_of(&error)))?;
-        if reference.digest().is_some() && (self.is_here(image).await? || self.is_here_by_tag(&reference).await?) {
+        if reference.digest().is_some() && (self.is_local(image).await? || self.is_local_by_tag(&reference).await?) {
             return Ok(());
         }
         let asked = Instant::now();
-        let look_ups = self.look_ups_of(image, registry_auth);
+        let look_ups = self.pull_slot(image, registry_auth);
         let mut last = look_ups.lock().await;
-        let outcome = match last.as_ref().and_then(|last| last.answer_for(asked)) {
+        let outcome = match last.as_ref().and_then(|last| last.cached_outcome(asked)) {
             Some(outcome) => outcome,
             None => {
                 let begun = Instant::now();
                 let span = tracing::info_span!(target: TRACED, "pull", image, error = Empty);
                 let outcome = traced(span, self.pull(&reference, registry_auth)).await;
                 self.pulled.took.observe(begun.elapsed().as_secs_f64());
-                *last = Some(LookUp { ended: Instant::now(), outcome: outcome.clone() });
+                *last = Some(PullAttempt { ended: Instant::now(), outcome: outcome.clone() });
                 outcome
             }
         };
         drop(last);
         match outcome {
             Ok(()) => Ok(()),
-            Err(refusal) if self.is_here(image).await? => {
+            Err(refusal) if self.is_local(image).await? => {
                 tracing::warn!(image, error = refusal.reason, "not pulled: using the image that is here");
                 Ok(())
             }
@@ -203,17 +203,17 @@ impl Pulls {
     }
 
     /// How they went.
-    pub(super) fn pulled(&self) -> Pulled {
+    pub(super) fn metrics(&self) -> PullMetrics {
         self.pulled.clone()
     }
 
-    async fn is_here(&self, image: &str) -> Result<bool, ExecutorError> {
+    async fn is_local(&self, image: &str) -> Result<bool, ExecutorError> {
         let (images, image) = (self.runtime.images().clone(), image.to_owned());
         blocking(move || Ok(images.resolve(&image).is_ok())).await
     }
 
     /// Whether the same image was loaded here under its tag, and has not been referred to by digest yet.
-    async fn is_here_by_tag(&self, reference: &Reference) -> Result<bool, ExecutorError> {
+    async fn is_local_by_tag(&self, reference: &Reference) -> Result<bool, ExecutorError> {
         let (images, reference) = (self.runtime.images().clone(), reference.clone());
         blocking(move || {
             // One that cannot be handed on has no digest.
@@ -223,32 +223,32 @@ impl Pulls {
         .await
     }
 
-    fn look_ups_of(&self, image: &str, registry_auth: &str) -> LookUps {
+    fn pull_slot(&self, image: &str, registry_auth: &str) -> PullSlot {
         let mut look_ups = self.look_ups.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop entries that have no waiters and no cached failure.
         look_ups.retain(|_, known| {
             Arc::strong_count(known) > 1
-                || known.try_lock().map_or(true, |last| last.as_ref().is_some_and(LookUp::is_remembered))
+                || known.try_lock().map_or(true, |last| last.as_ref().is_some_and(PullAttempt::is_cached_failure))
         });
-        let key = Key { image: image.to_owned(), registry_auth: registry_auth.to_owned() };
+        let key = PullKey { image: image.to_owned(), registry_auth: registry_auth.to_owned() };
         Arc::clone(look_ups.entry(key).or_default())
     }
 
-    async fn pull(&self, reference: &Reference, registry_auth: &str) -> Result<(), Refusal> {
-        let mut options = (self.registries)().map_err(|error| Refusal::of(&error))?;
+    async fn pull(&self, reference: &Reference, registry_auth: &str) -> Result<(), PullFailure> {
+        let mut options = (self.registries)().map_err(|error| PullFailure::from_pull_error(&error))?;
         if !registry_auth.is_empty() {
             let credentials = Credentials::from_registry_auth_header(registry_auth);
-            options.credentials = credentials.map_err(|error| Refusal::for_good(&error))?;
+            options.credentials = credentials.map_err(|error| PullFailure::permanent(&error))?;
         }
         // A tag may mean another image at the registry by now: only a digest is asked for elsewhere.
         let Some(digest) = reference.digest() else { return self.pull_with(reference, &options, &NoProgress).await };
-        let coming = self.sharing.begin(digest);
+        let coming = self.sharing.register_pull(digest);
         let mut unreachable;
-        (options.neighbours, unreachable) = self.sharing.neighbours(digest, &coming, Effort::Quick).await;
+        (options.neighbours, unreachable) = self.sharing.peer_sources(digest, &coming, Effort::Quick).await;
         let mut pulled = self.pull_with(reference, &options, &*coming).await;
         if pulled.is_err() && !unreachable.is_empty() {
             // A node that was skipped may have the only copy.
-            (options.neighbours, unreachable) = self.sharing.neighbours(digest, &coming, Effort::LastResort).await;
+            (options.neighbours, unreachable) = self.sharing.peer_sources(digest, &coming, Effort::LastResort).await;
             if !options.neighbours.is_empty() {
                 pulled = self.pull_with(reference, &options, &*coming).await;
             }
@@ -257,7 +257,7 @@ impl Pulls {
             true => refusal,
             false => {
                 let reason = format!("cannot get the image: {}; the registry: {refusal}", unreachable.join("; "));
-                Refusal { reason, ..refusal }
+                PullFailure { reason, ..refusal }
             }
         })
     }
@@ -267,24 +267,24 @@ impl Pulls {
         reference: &Reference,
         options: &PullOptions,
         progress: &dyn Progress,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), PullFailure> {
         let pulled = images::pull(&self.runtime, reference, options, progress).await;
         if !options.neighbours.is_empty() {
-            self.settle_soon();
+            self.schedule_sync();
         }
-        pulled.map(|_| ()).map_err(|error| Refusal::of(&error))
+        pulled.map(|_| ()).map_err(|error| PullFailure::from_pull_error(&error))
     }
 }
 
-impl LookUp {
+impl PullAttempt {
     /// The outcome for a request made at `asked`. A success applies only to requests made before it ended, since the
     /// tag may have moved; a failure applies while it is cached.
-    fn answer_for(&self, asked: Instant) -> Option<Result<(), Refusal>> {
-        (asked <= self.ended || self.is_remembered()).then(|| self.outcome.clone())
+    fn cached_outcome(&self, asked: Instant) -> Option<Result<(), PullFailure>> {
+        (asked <= self.ended || self.is_cached_failure()).then(|| self.outcome.clone())
     }
 
-    fn is_remembered(&self) -> bool {
-        self.outcome.is_err() && self.ended.elapsed() < FAILURE_REMEMBERED
+    fn is_cached_failure(&self) -> bool {
+        self.outcome.is_err() && self.ended.elapsed() < FAILURE_CACHE_TTL
     }
 }
 
@@ -306,7 +306,11 @@ mod tests {
             (layer(full), false),
             (PullError::Interrupted { digest }, true),
         ] {
-            assert_eq!(ExecutorError::from(Refusal::of(&error)).is_retryable(), temporary, "{error:?}");
+            assert_eq!(
+                ExecutorError::from(PullFailure::from_pull_error(&error)).is_retryable(),
+                temporary,
+                "{error:?}"
+            );
         }
     }
 }

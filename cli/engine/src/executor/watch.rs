@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 const BUFFER: usize = 16 * 1024;
 
 /// How long the reading thread outlives the watcher at most, milliseconds.
-const PATIENCE_MS: u16 = 5000;
+const POLL_TIMEOUT_MS: u16 = 5000;
 
 /// All watched directories.
 pub(super) struct Watcher {
@@ -35,7 +35,7 @@ struct Shared {
 }
 
 /// One directory, watched for as long as this lives.
-pub(super) struct Watched {
+pub(super) struct DirectoryWatch {
     shared: Arc<Shared>,
     descriptor: i32,
     notify: Arc<Notify>,
@@ -46,29 +46,29 @@ impl Watcher {
     pub(super) fn new() -> io::Result<Self> {
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
         let shared = Arc::new(Shared { inotify, waiting: Mutex::default() });
-        start(&shared)?;
+        spawn_event_reader(&shared)?;
         Ok(Self { shared })
     }
 
     /// Watches for files that are replaced in a directory.
-    pub(super) fn watch(&self, directory: &Path) -> io::Result<Watched> {
+    pub(super) fn watch(&self, directory: &Path) -> io::Result<DirectoryWatch> {
         let mut waiting = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let flags = WatchFlags::MOVED_TO | WatchFlags::DELETE_SELF | WatchFlags::ONLYDIR;
         let descriptor = inotify::add_watch(&self.shared.inotify, directory, flags)?;
         let notify = waiting.get(&descriptor).and_then(Weak::upgrade).unwrap_or_default();
         waiting.insert(descriptor, Arc::downgrade(&notify));
-        Ok(Watched { shared: Arc::clone(&self.shared), descriptor, notify })
+        Ok(DirectoryWatch { shared: Arc::clone(&self.shared), descriptor, notify })
     }
 }
 
-impl Watched {
+impl DirectoryWatch {
     /// Returns at the next change.
     pub(super) async fn changed(&self) {
         self.notify.notified().await;
     }
 }
 
-impl Drop for Watched {
+impl Drop for DirectoryWatch {
     fn drop(&mut self) {
         let mut waiting = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         // Another waiter may be watching the same directory.
@@ -83,7 +83,7 @@ impl Drop for Watched {
 ///
 /// # Errors
 /// At once where that cannot be waited for: before Linux 5.3 (pidfd_open(2)), or without a descriptor to spare.
-pub(super) async fn ended(pid: i32) -> io::Result<()> {
+pub(super) async fn wait_for_exit(pid: i32) -> io::Result<()> {
     let process = match pidfd_open(Pid::from_raw(pid).ok_or(Errno::INVAL)?, PidfdFlags::empty()) {
         Err(Errno::SRCH) => return Ok(()),
         // It is waited for as a pipe is.
@@ -93,14 +93,14 @@ pub(super) async fn ended(pid: i32) -> io::Result<()> {
 }
 
 /// Reads events for as long as the watcher lives, on a thread of its own.
-fn start(shared: &Arc<Shared>) -> io::Result<()> {
+fn spawn_event_reader(shared: &Arc<Shared>) -> io::Result<()> {
     let inotify = shared.inotify.try_clone()?;
     let shared = Arc::downgrade(shared);
     let read = move || {
         while shared.strong_count() > 0 {
             let mut ready = [PollFd::new(inotify.as_fd(), PollFlags::POLLIN)];
             // Interrupted or timed out: check again whether the watcher still exists.
-            if !matches!(poll(&mut ready, PollTimeout::from(PATIENCE_MS)), Ok(1..)) {
+            if !matches!(poll(&mut ready, PollTimeout::from(POLL_TIMEOUT_MS)), Ok(1..)) {
                 continue;
             }
             let Some(shared) = shared.upgrade() else { return };
@@ -141,11 +141,11 @@ mod tests {
     async fn the_end_of_a_process_wakes_who_waits() {
         let mut child = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
         let pid = i32::try_from(child.id()).unwrap();
-        let mut waiting = std::pin::pin!(ended(pid));
+        let mut waiting = std::pin::pin!(wait_for_exit(pid));
         tokio::time::timeout(Duration::from_millis(20), &mut waiting).await.expect_err("it runs");
         child.kill().unwrap();
         waiting.await.unwrap();
         child.wait().unwrap();
-        ended(pid).await.unwrap();
+        wait_for_exit(pid).await.unwrap();
     }
 }

@@ -26,8 +26,8 @@ use skep_runtime::kernel::remove_with_mounts;
 use skep_runtime::{Roots, Runtime};
 
 use self::cache::Cache;
-use self::logins::Logins;
-use self::steps::Steps;
+use self::logins::AuthFile;
+use self::steps::StepContainers;
 use self::version::Version;
 use super::compressed::uncompressed;
 use super::{LoadImages, PlatformChoice};
@@ -64,7 +64,7 @@ const OPTIONS: [&str; 23] = [
 ];
 /// Names without a registry are Docker Hub's, as everywhere in skep.
 const SHORT_NAMES: &str = "unqualified-search-registries = [\"docker.io\"]\nshort-name-mode = \"disabled\"\n";
-const CONFIGURATIONS: &str = "/etc/containers/registries.conf.d";
+const REGISTRIES_CONF_DIR: &str = "/etc/containers/registries.conf.d";
 
 /// Where the build reads and writes.
 #[derive(Debug)]
@@ -87,8 +87,8 @@ impl Engine {
     /// build failed, of which `errors` has the reason.
     pub fn build_image(&self, request: &BuildImage, streams: BuildStreams) -> Result<ImageId> {
         let runtime = self.runtime()?;
-        let place = Place::make(self.roots())?;
-        self.build_at(place, &runtime, request, streams)
+        let place = BuildDir::create(self.roots())?;
+        self.build_in_dir(place, &runtime, request, streams)
     }
 
     /// Builds an image of what an archive holds, plain or compressed: the Dockerfile, and all that it copies. Blocks.
@@ -102,14 +102,14 @@ impl Engine {
         streams: BuildStreams,
     ) -> Result<ImageId> {
         let runtime = self.runtime()?;
-        let place = Place::make(self.roots())?;
+        let place = BuildDir::create(self.roots())?;
         let request = place.unpack(request, archive)?;
-        self.build_at(place, &runtime, &request, streams)
+        self.build_in_dir(place, &runtime, &request, streams)
     }
 
-    fn build_at(
+    fn build_in_dir(
         &self,
-        mut place: Place,
+        mut place: BuildDir,
         runtime: &Runtime,
         request: &BuildImage,
         streams: BuildStreams,
@@ -120,9 +120,9 @@ impl Engine {
                 format!("build steps cannot join the network {network}: use --network host and a published port");
             return Err(Error::new(ErrorKind::NotSupported, message));
         }
-        place.logins = request.logins.as_deref().map(Logins::hold).transpose()?;
+        place.logins = request.logins.as_deref().map(AuthFile::create).transpose()?;
         if !request.pull {
-            request.base_images().iter().try_for_each(|name| place.bring(runtime, name, request))?;
+            request.base_images().iter().try_for_each(|name| place.import_base_image(runtime, name, request))?;
         }
         let id = place.build(request, streams)?;
         let archive = place.directory.join("image.tar");
@@ -138,19 +138,19 @@ impl Engine {
 }
 
 /// The directory of one build.
-struct Place {
+struct BuildDir {
     directory: PathBuf,
-    steps: Steps,
+    steps: StepContainers,
     cache: Cache,
     /// Of the request, if it has any.
-    logins: Option<Logins>,
+    logins: Option<AuthFile>,
     _locks: [FileLock; 2],
 }
 
-impl Place {
+impl BuildDir {
     /// Creates a build directory and removes those of builds that have ended.
-    fn make(roots: &Roots) -> Result<Place> {
-        let cache = Cache::of(roots);
+    fn create(roots: &Roots) -> Result<BuildDir> {
+        let cache = Cache::new(roots);
         let parent = &roots.root.join("builds");
         make_directory(parent)?;
         // Ensures that a new directory is locked before the next build scans for stale ones.
@@ -158,13 +158,19 @@ impl Place {
         for entry in fs::read_dir(parent).map_err(Error::file("list", parent))?.flatten() {
             let path = entry.path();
             if path.is_dir() && !matches!(FileLock::attempt_existing(&path.join("lock")), Ok(None)) {
-                Steps::of(roots, &path).end();
-                remove(&path);
+                StepContainers::for_build(roots, &path).delete_all();
+                remove_or_warn(&path);
             }
         }
         let directory = tempfile::tempdir_in(parent).map_err(Error::file("create a directory in", parent))?.keep();
-        let locks = [FileLock::exclusive(&directory.join("lock"))?, cache.share()?];
-        let place = Place { steps: Steps::of(roots, &directory), directory, cache, logins: None, _locks: locks };
+        let locks = [FileLock::exclusive(&directory.join("lock"))?, cache.lock_shared()?];
+        let place = BuildDir {
+            steps: StepContainers::for_build(roots, &directory),
+            directory,
+            cache,
+            logins: None,
+            _locks: locks,
+        };
         place.write_configuration()?;
         Ok(place)
     }
@@ -173,7 +179,7 @@ impl Place {
     fn write_configuration(&self) -> Result<()> {
         let directory = self.directory.join("registries");
         fs::create_dir(&directory).map_err(Error::file("create", &directory))?;
-        for entry in fs::read_dir(CONFIGURATIONS).into_iter().flatten().flatten() {
+        for entry in fs::read_dir(REGISTRIES_CONF_DIR).into_iter().flatten().flatten() {
             let link = directory.join(entry.file_name());
             std::os::unix::fs::symlink(entry.path(), &link).map_err(Error::file("create link", &link))?;
         }
@@ -215,13 +221,13 @@ impl Place {
     }
 
     /// Imports a local image into buildah's storage.
-    fn bring(&self, runtime: &Runtime, name: &str, request: &BuildImage) -> Result<()> {
+    fn import_base_image(&self, runtime: &Runtime, name: &str, request: &BuildImage) -> Result<()> {
         let platform = PlatformChoice::read(request.values("platform").next())?;
         let Ok(name) = name.parse::<Reference>() else { return Ok(()) };
         let found = SavedImage::find(runtime.images(), &name.canonical()).unwrap_or_default();
         let fits = found.iter().all(|saved| platform.check(&name.familiar(), &saved.image).is_ok());
         let Some(base) = found.first().filter(|_| fits && name.digest().is_none()) else { return Ok(()) };
-        let kept = cache::kept_name(&base.image.id);
+        let kept = cache::cached_base_name(&base.image.id);
         let known = self.buildah().args(["tag", &kept, &name.canonical()]).stderr(Stdio::null()).status();
         if known.is_ok_and(|status| status.success()) {
             return Ok(());
@@ -233,18 +239,18 @@ impl Place {
         let pulled = pull.stderr(Stdio::inherit()).output();
         let id = pulled.as_ref().map(|pulled| String::from_utf8_lossy(&pulled.stdout).trim().to_owned());
         let id = id.unwrap_or_default();
-        succeeded("import of an image", pulled.map(|pulled| pulled.status))?;
+        check_exit_status("import of an image", pulled.map(|pulled| pulled.status))?;
         fs::remove_file(&path).map_err(Error::file("remove", &path))?;
         // buildah does not resolve an archive's short names to Docker Hub.
-        succeeded("import of an image", self.buildah().args(["tag", &id, &name.canonical(), &kept]).status())
+        check_exit_status("import of an image", self.buildah().args(["tag", &id, &name.canonical(), &kept]).status())
     }
 
     fn build(&self, request: &BuildImage, streams: BuildStreams) -> Result<String> {
         let id = self.directory.join("id");
         let mut command = self.buildah();
-        command.args(arguments(request, Version::installed()?)?).arg("--iidfile").arg(&id);
+        command.args(buildah_arguments(request, Version::installed()?)?).arg("--iidfile").arg(&id);
         if let Some(program) = &request.runtime {
-            command.args(self.steps.made_by(program, &self.directory)?);
+            command.args(self.steps.runtime_flags(program, &self.directory)?);
         }
         if let Some(patterns) = ignore_file::normalised(request) {
             let path = self.directory.join("ignore");
@@ -253,7 +259,7 @@ impl Place {
         }
         command.arg("--").arg(&request.context);
         command.stdin(streams.input).stdout(streams.output).stderr(streams.errors);
-        succeeded("build", cancel::run(&mut command, streams.wanted.as_ref()))?;
+        check_exit_status("build", cancel::run(&mut command, streams.wanted.as_ref()))?;
         fs::read_to_string(&id).map_err(Error::file("read", &id))
     }
 
@@ -261,32 +267,32 @@ impl Place {
         let mut command = self.buildah();
         // Not compressed: it is unpacked at once.
         command.args(["push", "--quiet", "--disable-compression", id]);
-        command.arg(destination(archive, name));
-        succeeded("export of the image", command.stdin(Stdio::null()).stdout(Stdio::null()).status())
+        command.arg(archive_destination(archive, name));
+        check_exit_status("export of the image", command.stdin(Stdio::null()).stdout(Stdio::null()).status())
     }
 }
 
-impl Drop for Place {
+impl Drop for BuildDir {
     fn drop(&mut self) {
-        self.steps.end();
-        remove(&self.directory);
+        self.steps.delete_all();
+        remove_or_warn(&self.directory);
     }
 }
 
 /// Where buildah puts an image, and the name that it has there. Loaded without one, it would be there for any prune to take
 /// until it is tagged.
-fn destination(archive: &Path, name: Option<&Reference>) -> String {
+fn archive_destination(archive: &Path, name: Option<&Reference>) -> String {
     let name = name.map(|name| format!(":{}:{}", name.name(), name.tag().unwrap_or("latest")));
     format!("docker-archive:{}{}", archive.display(), name.unwrap_or_default())
 }
 
-fn remove(directory: &Path) {
+fn remove_or_warn(directory: &Path) {
     if let Err(error) = remove_with_mounts(directory) {
         tracing::warn!(path = %directory.display(), %error, "cannot remove the build directory; the next build will retry");
     }
 }
 
-fn arguments(request: &BuildImage, version: Version) -> Result<Vec<String>> {
+fn buildah_arguments(request: &BuildImage, version: Version) -> Result<Vec<String>> {
     // Docker's format, as OCI's has no health checks.
     // `bud` is the command's name before buildah 1.23, and an alias since.
     let mut arguments: Vec<String> = ["bud", "--format=docker", "--force-rm"].map(str::to_owned).into();
@@ -310,7 +316,7 @@ fn arguments(request: &BuildImage, version: Version) -> Result<Vec<String>> {
     Ok(arguments)
 }
 
-fn succeeded(what: &str, ended: io::Result<ExitStatus>) -> Result<()> {
+fn check_exit_status(what: &str, ended: io::Result<ExitStatus>) -> Result<()> {
     match ended {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(Error::new(ErrorKind::BadArgument, format!("the {what} failed ({BUILDAH}: {status})"))),
@@ -356,7 +362,7 @@ mod tests {
         let roots = Roots { root, run_root, ..Roots::default() };
         let unpacked = |file: Option<&str>| {
             let options = file.map(|file| ("file".to_owned(), file.to_owned())).into_iter().collect();
-            let place = Place::make(&roots).unwrap();
+            let place = BuildDir::create(&roots).unwrap();
             let request = place.unpack(&BuildImage { options, ..BuildImage::default() }, &mut archive.as_slice())?;
             Ok::<_, Error>(fs::read_to_string(request.values("file").next().unwrap()).unwrap())
         };
@@ -372,15 +378,15 @@ mod tests {
     fn an_image_has_its_name_from_the_beginning() {
         let archive = Path::new("/a/image.tar");
         let name = "team/made".parse().unwrap();
-        assert_eq!(destination(archive, Some(&name)), "docker-archive:/a/image.tar:docker.io/team/made:latest");
-        assert_eq!(destination(archive, None), "docker-archive:/a/image.tar");
+        assert_eq!(archive_destination(archive, Some(&name)), "docker-archive:/a/image.tar:docker.io/team/made:latest");
+        assert_eq!(archive_destination(archive, None), "docker-archive:/a/image.tar");
     }
 
     #[test]
     fn only_what_docker_has_is_handed_on() {
         let with = |name: &str| BuildImage { options: vec![(name.into(), "a b".into())], ..BuildImage::default() };
-        let words = arguments(&with("label"), Version(1, 28)).unwrap();
+        let words = buildah_arguments(&with("label"), Version(1, 28)).unwrap();
         assert_eq!(words.last().unwrap(), "--label=a b");
-        assert!(arguments(&with("volume"), Version(1, 28)).unwrap_err().to_string().contains("--volume"));
+        assert!(buildah_arguments(&with("volume"), Version(1, 28)).unwrap_err().to_string().contains("--volume"));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::io::Read;
 
-use skep_buildkit::{BuildImage, BuildKit, BuildNews, BuildResult, BuildSession, ImageLoader};
+use skep_buildkit::{BuildImage, BuildKit, BuildProgress, BuildResult, BuildSession, ImageLoader};
 use skep_image::{ImageId, NoProgress, Reference};
 
 use super::LoadImages;
@@ -26,7 +26,7 @@ impl Engine {
         server: &BuildKit,
         request: BuildImage,
         build: BuildSession,
-        progress: &(dyn Fn(BuildNews) + Sync),
+        progress: &(dyn Fn(BuildProgress) + Sync),
     ) -> Result<BuildResult> {
         self.require_root()?;
         server.build(self.clone(), request, build, progress).await

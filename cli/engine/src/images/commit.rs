@@ -12,8 +12,8 @@ use skep_runtime::Runtime;
 use skep_runtime::config::ContainerRecord;
 
 use super::compressed::without_bzip2_or_xz;
-use super::dockerfile::{self, Changed};
-use super::{PlatformChoice, config};
+use super::dockerfile::{self, EditedConfig};
+use super::{PlatformChoice, to_docker_config};
 use crate::convert::container::config::health_check;
 use crate::docker::create::Config;
 use crate::docker::image as docker;
@@ -63,7 +63,7 @@ impl Engine {
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`]; its files cannot be read, or not be kept.
     pub fn commit_container(&self, request: &CommitContainer) -> Result<String> {
         let runtime = self.runtime()?;
-        check_name(request.reference.as_ref())?;
+        reject_digest_reference(request.reference.as_ref())?;
         let (record, _) = runtime.record(&request.container)?;
         let base: ImageId = record
             .image_id
@@ -76,11 +76,11 @@ impl Engine {
                 record.config.image
             )));
         }
-        let mut changed = Changed { config: config_of(&record, &image), on_build: Vec::new() };
-        lay_over(&mut changed, &request.config)?;
+        let mut changed = EditedConfig { config: container_image_config(&record, &image), on_build: Vec::new() };
+        merge_config(&mut changed, &request.config)?;
         changed.apply(&request.changes)?;
         let mut draft = Draft::new(runtime.images(), Some(&base))?;
-        let has_layer = add_changes(&runtime, &record.id, !request.no_pause, &mut draft)?;
+        let has_layer = add_diff_layer(&runtime, &record.id, !request.no_pause, &mut draft)?;
 
         let mut document = runtime.images().configuration(&base)?;
         let known = ["architecture", "variant", "os", "os.version", "os.features", "history"];
@@ -88,7 +88,7 @@ impl Engine {
         if !request.author.is_empty() {
             document.insert("author".to_owned(), request.author.clone().into());
         }
-        let mut step = step(&request.comment);
+        let mut step = history_entry(&request.comment);
         step.insert("created_by".to_owned(), record.resolved.cmd.join(" ").into());
         if !request.author.is_empty() {
             step.insert("author".to_owned(), request.author.clone().into());
@@ -96,8 +96,8 @@ impl Engine {
         if !has_layer {
             step.insert("empty_layer".to_owned(), true.into());
         }
-        let id = finish(draft, document, step, &changed, request.reference.as_ref())?;
-        tell(&runtime, "create", &id, &changed, request.reference.as_ref());
+        let id = store_image(draft, document, step, &changed, request.reference.as_ref())?;
+        journal_new_image(&runtime, "create", &id, &changed, request.reference.as_ref());
         let name = request.reference.as_ref().map(Reference::familiar).unwrap_or_default();
         let said = [("comment", request.comment.as_str()), ("imageID", &id), ("imageRef", &name)];
         runtime.journal().container(&record, "commit", &said);
@@ -110,8 +110,8 @@ impl Engine {
     /// [`crate::ErrorKind::BadArgument`]; the archive cannot be read, or not be kept.
     pub fn import_image(&self, request: &ImportImage, archive: &mut dyn Read) -> Result<String> {
         let runtime = self.runtime()?;
-        check_name(request.reference.as_ref())?;
-        let mut changed = Changed::default();
+        reject_digest_reference(request.reference.as_ref())?;
+        let mut changed = EditedConfig::default();
         changed.apply(&request.changes)?;
         if let Some(platform) = request.platform.0.as_ref().filter(|platform| platform.os != "linux") {
             return Err(Error::bad_argument(format!("operating system is not supported: {}", platform.os)));
@@ -125,8 +125,8 @@ impl Engine {
         document.insert("os".to_owned(), platform.os.into());
         document.extend(platform.variant.map(|variant| ("variant".to_owned(), variant.into())));
         let message = if request.message.is_empty() { "Imported from -" } else { &request.message };
-        let id = finish(draft, document, step(message), &changed, request.reference.as_ref())?;
-        tell(&runtime, "import", &id, &changed, request.reference.as_ref());
+        let id = store_image(draft, document, history_entry(message), &changed, request.reference.as_ref())?;
+        journal_new_image(&runtime, "import", &id, &changed, request.reference.as_ref());
         Ok(id)
     }
 
@@ -153,7 +153,7 @@ impl Engine {
     }
 }
 
-fn check_name(reference: Option<&Reference>) -> Result<()> {
+fn reject_digest_reference(reference: Option<&Reference>) -> Result<()> {
     match reference.and_then(Reference::digest) {
         Some(_) => Err(Error::bad_argument("refusing to create a tag with a digest reference")),
         None => Ok(()),
@@ -161,7 +161,7 @@ fn check_name(reference: Option<&Reference>) -> Result<()> {
 }
 
 /// What a container runs, as the configuration of an image.
-fn config_of(record: &ContainerRecord, image: &Image) -> ImageConfig {
+fn container_image_config(record: &ContainerRecord, image: &Image) -> ImageConfig {
     let resolved = &record.resolved;
     let mut volumes = image.config.volumes.clone();
     volumes.extend(record.mounts.iter().filter(|point| point.anonymous).map(|point| point.target.clone()));
@@ -184,7 +184,7 @@ fn config_of(record: &ContainerRecord, image: &Image) -> ImageConfig {
 }
 
 /// Overrides the container's configuration with the requested values. Lists and labels are merged.
-fn lay_over(changed: &mut Changed, asked: &Config) -> Result<()> {
+fn merge_config(changed: &mut EditedConfig, asked: &Config) -> Result<()> {
     let config = &mut changed.config;
     for (given, place) in [(&asked.user, &mut config.user), (&asked.working_dir, &mut config.working_dir)] {
         if !given.is_empty() {
@@ -192,11 +192,11 @@ fn lay_over(changed: &mut Changed, asked: &Config) -> Result<()> {
         }
     }
     for port in asked.exposed_ports.iter().flat_map(|ports| ports.names()) {
-        dockerfile::expose(&mut config.exposed_ports, port, &[]).map_err(Error::bad_argument)?;
+        dockerfile::add_exposed_ports(&mut config.exposed_ports, port, &[]).map_err(Error::bad_argument)?;
     }
     for variable in asked.env.iter().flatten() {
         let (name, value) = variable.split_once('=').unwrap_or((variable.as_str(), ""));
-        dockerfile::set(&mut config.env, name, value);
+        dockerfile::set_env_var(&mut config.env, name, value);
     }
     let [entrypoint, cmd] = [&asked.entrypoint, &asked.cmd].map(|words| words.clone().unwrap_or_default());
     if !entrypoint.is_empty() {
@@ -206,7 +206,7 @@ fn lay_over(changed: &mut Changed, asked: &Config) -> Result<()> {
         config.cmd = cmd;
     }
     for path in asked.volumes.iter().flat_map(|volumes| volumes.names()) {
-        dockerfile::add(&mut config.volumes, path.to_owned());
+        dockerfile::insert_sorted(&mut config.volumes, path.to_owned());
     }
     config.labels.extend(asked.labels.clone().unwrap_or_default());
     let stop_signal = asked.stop_signal.clone().filter(|signal| !signal.is_empty());
@@ -217,7 +217,7 @@ fn lay_over(changed: &mut Changed, asked: &Config) -> Result<()> {
 }
 
 /// Adds the container's changes as a layer; returns false, and adds no layer, if there are none.
-fn add_changes(runtime: &Runtime, id: &str, pause: bool, draft: &mut Draft) -> Result<bool> {
+fn add_diff_layer(runtime: &Runtime, id: &str, pause: bool, draft: &mut Draft) -> Result<bool> {
     let (reader, mut writer) = skep_runtime::archive_pipe().map_err(Error::Pipe)?;
     std::thread::scope(|scope| {
         let pack = move || runtime.pack_changes(id, pause, &mut writer);
@@ -248,21 +248,21 @@ fn add_unless_empty(draft: &mut Draft, mut archive: impl Read) -> Result<bool> {
 }
 
 /// One more line of an image's history.
-fn step(comment: &str) -> Map<String, Value> {
+fn history_entry(comment: &str) -> Map<String, Value> {
     let mut step = Map::from_iter([("created".to_owned(), Timestamp::now().to_string().into())]);
     step.extend((!comment.is_empty()).then(|| ("comment".to_owned(), comment.into())));
     step
 }
 
-fn finish(
+fn store_image(
     draft: Draft,
     mut document: Map<String, Value>,
     step: Map<String, Value>,
-    changed: &Changed,
+    changed: &EditedConfig,
     name: Option<&Reference>,
 ) -> Result<String> {
     let on_build = (!changed.on_build.is_empty()).then(|| Some(changed.on_build.clone()));
-    let config = docker::Config { on_build, ..config(&changed.config) };
+    let config = docker::Config { on_build, ..to_docker_config(&changed.config) };
     document.insert("config".to_owned(), json!(config));
     document.extend(step.get("created").map(|created| ("created".to_owned(), created.clone())));
     match document.get_mut("history") {
@@ -272,7 +272,7 @@ fn finish(
     Ok(draft.finish(document, name.map(std::slice::from_ref).unwrap_or_default())?.to_string())
 }
 
-fn tell(runtime: &Runtime, action: &str, id: &str, changed: &Changed, name: Option<&Reference>) {
+fn journal_new_image(runtime: &Runtime, action: &str, id: &str, changed: &EditedConfig, name: Option<&Reference>) {
     runtime.journal().image(action, id, id, &changed.config.labels);
     if let Some(name) = name {
         runtime.journal().image("tag", id, &name.familiar(), &changed.config.labels);
@@ -295,9 +295,9 @@ mod tests {
             stop_signal: Some("SIGQUIT".to_owned()),
             ..ImageConfig::default()
         };
-        let before = Changed { config, on_build: Vec::new() };
+        let before = EditedConfig { config, on_build: Vec::new() };
         let mut same = before.clone();
-        lay_over(&mut same, &Config::default()).unwrap();
+        merge_config(&mut same, &Config::default()).unwrap();
         assert_eq!(same, before);
 
         let asked = json!({
@@ -305,8 +305,8 @@ mod tests {
             "Labels": {"k": "v"}, "OnBuild": ["RUN make"],
         });
         let mut changed = before;
-        lay_over(&mut changed, &serde_json::from_value(asked).unwrap()).unwrap();
-        let Changed { config, on_build } = changed;
+        merge_config(&mut changed, &serde_json::from_value(asked).unwrap()).unwrap();
+        let EditedConfig { config, on_build } = changed;
         assert_eq!(config.env, words(&["A=1", "B=3", "C=4"]));
         assert_eq!((config.entrypoint, config.cmd), (words(&["new"]), Vec::new()));
         assert_eq!((config.volumes, config.exposed_ports), (words(&["/a", "/b"]), words(&["80/tcp"])));

@@ -54,7 +54,7 @@ struct XzReader<R> {
 
 impl<R: BufRead> XzReader<R> {
     /// Whether no stream follows; zeros may stand between two.
-    fn is_over(&mut self) -> io::Result<bool> {
+    fn is_at_eof(&mut self) -> io::Result<bool> {
         while self.is_between {
             let buffer = self.source.fill_buf()?;
             if buffer.is_empty() {
@@ -70,12 +70,12 @@ impl<R: BufRead> XzReader<R> {
 
 impl<R: BufRead> Read for XzReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while !buffer.is_empty() && !self.is_over()? {
+        while !buffer.is_empty() && !self.is_at_eof()? {
             let input = self.source.fill_buf()?;
             if input.is_empty() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            let step = self.decoder.decode(input, buffer).map_err(refused)?;
+            let step = self.decoder.decode(input, buffer).map_err(xz_to_io_error)?;
             self.source.consume(step.input_consumed());
             if step.is_end_of_stream() {
                 self.decoder.reset();
@@ -89,7 +89,7 @@ impl<R: BufRead> Read for XzReader<R> {
     }
 }
 
-fn refused(error: XzError) -> io::Error {
+fn xz_to_io_error(error: XzError) -> io::Error {
     let reason = match error {
         XzError::DictionaryTooLarge(bytes) => {
             format!("xz needs {bytes} bytes of memory for it: compress it with xz -9 at most")

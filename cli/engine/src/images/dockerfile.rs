@@ -17,12 +17,12 @@ const NESTED_MAX: usize = 16;
 
 /// A configuration, and the instructions that it has for images that are built from it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Changed {
+pub(super) struct EditedConfig {
     pub(super) config: ImageConfig,
     pub(super) on_build: Vec<String>,
 }
 
-impl Changed {
+impl EditedConfig {
     /// Applies the instructions, one after the other.
     ///
     /// # Errors
@@ -30,11 +30,11 @@ impl Changed {
     pub(super) fn apply(&mut self, changes: &[String]) -> Result<()> {
         let has_command = self.config.cmd.clone();
         let mut sets_command = false;
-        for line in lines(changes) {
+        for line in logical_lines(changes) {
             let (name, rest) = line.split_once(char::is_whitespace).unwrap_or((&line, ""));
             sets_command |= name.eq_ignore_ascii_case("cmd");
             let is_entrypoint = name.eq_ignore_ascii_case("entrypoint");
-            self.instruction(name, rest.trim()).map_err(Error::bad_argument)?;
+            self.apply_instruction(name, rest.trim()).map_err(Error::bad_argument)?;
             if is_entrypoint && !sets_command {
                 // The old `CMD` holds arguments for the old entrypoint.
                 self.config.cmd.clear();
@@ -46,34 +46,34 @@ impl Changed {
         Ok(())
     }
 
-    fn instruction(&mut self, name: &str, rest: &str) -> Result<(), String> {
+    fn apply_instruction(&mut self, name: &str, rest: &str) -> Result<(), String> {
         let env = self.config.env.clone();
         let config = &mut self.config;
         match name.to_ascii_lowercase().as_str() {
-            "cmd" => config.cmd = command(rest, &config.shell),
-            "entrypoint" => config.entrypoint = command(rest, &config.shell),
-            "env" => {
-                pairs("ENV", rest, &env)?.into_iter().for_each(|(name, value)| set(&mut config.env, &name, &value))
-            }
-            "expose" => expose(&mut config.exposed_ports, rest, &env)?,
-            "healthcheck" => config.healthcheck = Some(health_check(rest)?),
-            "label" => config.labels.extend(pairs("LABEL", rest, &env)?),
-            "onbuild" => self.on_build.push(trigger(rest)?),
+            "cmd" => config.cmd = parse_command(rest, &config.shell),
+            "entrypoint" => config.entrypoint = parse_command(rest, &config.shell),
+            "env" => parse_key_values("ENV", rest, &env)?
+                .into_iter()
+                .for_each(|(name, value)| set_env_var(&mut config.env, &name, &value)),
+            "expose" => add_exposed_ports(&mut config.exposed_ports, rest, &env)?,
+            "healthcheck" => config.healthcheck = Some(parse_health_check(rest)?),
+            "label" => config.labels.extend(parse_key_values("LABEL", rest, &env)?),
+            "onbuild" => self.on_build.push(parse_onbuild_trigger(rest)?),
             "stopsignal" => {
-                let name = single("STOPSIGNAL", rest, &env)?;
+                let name = parse_single_argument("STOPSIGNAL", rest, &env)?;
                 signal::parse(&name).map_err(|error| error.to_string())?;
                 config.stop_signal = Some(name);
             }
-            "user" => config.user = single("USER", rest, &env)?,
+            "user" => config.user = parse_single_argument("USER", rest, &env)?,
             "volume" => {
-                let listed = list(rest).unwrap_or_else(|| words(rest));
-                require("VOLUME", &listed)?;
+                let listed = parse_json_array(rest).unwrap_or_else(|| split_words(rest));
+                require_arguments("VOLUME", &listed)?;
                 for path in listed {
                     let path = expand(&path, &env, 0)?;
                     if path.is_empty() {
                         return Err("VOLUME specified can not be an empty string".to_owned());
                     }
-                    add(&mut config.volumes, path);
+                    insert_sorted(&mut config.volumes, path);
                 }
             }
             "workdir" => {
@@ -91,7 +91,7 @@ impl Changed {
 }
 
 /// Whole instructions: a backslash at the end of a line leads on to the next, and what begins with `#` is a remark.
-fn lines(changes: &[String]) -> Vec<String> {
+fn logical_lines(changes: &[String]) -> Vec<String> {
     let mut whole = Vec::new();
     let mut begun = String::new();
     for line in changes.iter().flat_map(|change| change.lines()) {
@@ -109,35 +109,35 @@ fn lines(changes: &[String]) -> Vec<String> {
 }
 
 /// A JSON array of texts, if it is one.
-fn list(text: &str) -> Option<Vec<String>> {
+fn parse_json_array(text: &str) -> Option<Vec<String>> {
     text.starts_with('[').then(|| serde_json::from_str(text).ok()).flatten()
 }
 
 /// Words as a list has them, or a script for the shell.
-fn command(text: &str, shell: &[String]) -> Vec<String> {
+fn parse_command(text: &str, shell: &[String]) -> Vec<String> {
     let script = || match (text, shell) {
         ("", _) => Vec::new(),
         (text, []) => ["/bin/sh", "-c", text].map(str::to_owned).to_vec(),
         (text, shell) => shell.iter().cloned().chain([text.to_owned()]).collect(),
     };
-    list(text).unwrap_or_else(script)
+    parse_json_array(text).unwrap_or_else(script)
 }
 
-fn require(instruction: &str, words: &[String]) -> Result<(), String> {
+fn require_arguments(instruction: &str, words: &[String]) -> Result<(), String> {
     if words.is_empty() { Err(format!("{instruction} requires at least one argument")) } else { Ok(()) }
 }
 
-fn single(instruction: &str, text: &str, env: &[String]) -> Result<String, String> {
-    match words(text).as_slice() {
+fn parse_single_argument(instruction: &str, text: &str, env: &[String]) -> Result<String, String> {
+    match split_words(text).as_slice() {
         [word] => expand(word, env, 0),
         _ => Err(format!("{instruction} requires exactly one argument")),
     }
 }
 
 /// `NAME=VALUE …`, or `NAME VALUE` with blanks in the value.
-fn pairs(instruction: &str, text: &str, env: &[String]) -> Result<Vec<(String, String)>, String> {
-    let words = words(text);
-    require(instruction, &words)?;
+fn parse_key_values(instruction: &str, text: &str, env: &[String]) -> Result<Vec<(String, String)>, String> {
+    let words = split_words(text);
+    require_arguments(instruction, &words)?;
     if !words[0].contains('=') {
         let (name, value) =
             text.split_once(char::is_whitespace).ok_or(format!("{instruction} must have two arguments"))?;
@@ -154,7 +154,7 @@ fn pairs(instruction: &str, text: &str, env: &[String]) -> Result<Vec<(String, S
     words.iter().map(pair).collect()
 }
 
-pub(super) fn set(env: &mut Vec<String>, name: &str, value: &str) {
+pub(super) fn set_env_var(env: &mut Vec<String>, name: &str, value: &str) {
     let variable = format!("{name}={value}");
     match env.iter_mut().find(|known| known.split('=').next() == Some(name)) {
         Some(known) => *known = variable,
@@ -162,29 +162,29 @@ pub(super) fn set(env: &mut Vec<String>, name: &str, value: &str) {
     }
 }
 
-pub(super) fn add(names: &mut Vec<String>, name: String) {
+pub(super) fn insert_sorted(names: &mut Vec<String>, name: String) {
     if let Err(place) = names.binary_search(&name) {
         names.insert(place, name);
     }
 }
 
-pub(super) fn expose(exposed: &mut Vec<String>, text: &str, env: &[String]) -> Result<(), String> {
-    let given = words(text);
-    require("EXPOSE", &given)?;
+pub(super) fn add_exposed_ports(exposed: &mut Vec<String>, text: &str, env: &[String]) -> Result<(), String> {
+    let given = split_words(text);
+    require_arguments("EXPOSE", &given)?;
     for word in given {
         for ports in expand(&word, env, 0)?.split_whitespace() {
             // The host part is ignored.
             let ports = ports.rsplit(':').next().unwrap_or_default();
             let (first, last, protocol) =
                 parse_exposed(ports).ok_or_else(|| format!("invalid containerPort: {ports}"))?;
-            (first..=last).for_each(|port| add(exposed, format!("{port}/{protocol}")));
+            (first..=last).for_each(|port| insert_sorted(exposed, format!("{port}/{protocol}")));
         }
     }
     Ok(())
 }
 
 /// `NONE`, or `[--FLAG=VALUE …] CMD COMMAND`.
-fn health_check(text: &str) -> Result<HealthCheck, String> {
+fn parse_health_check(text: &str) -> Result<HealthCheck, String> {
     let mut check = HealthCheck::default();
     let mut rest = text;
     while let Some(flag) = rest.strip_prefix("--") {
@@ -209,7 +209,7 @@ fn health_check(text: &str) -> Result<HealthCheck, String> {
     }
     let (kind, rest) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
     let rest = rest.trim();
-    check.test = match (kind.to_ascii_uppercase().as_str(), list(rest)) {
+    check.test = match (kind.to_ascii_uppercase().as_str(), parse_json_array(rest)) {
         ("", _) => return Err("HEALTHCHECK requires at least one argument".to_owned()),
         ("NONE", _) if rest.is_empty() => vec!["NONE".to_owned()],
         ("NONE", _) => return Err("HEALTHCHECK NONE takes no arguments".to_owned()),
@@ -222,7 +222,7 @@ fn health_check(text: &str) -> Result<HealthCheck, String> {
 }
 
 /// An instruction for images that are built from this one.
-fn trigger(text: &str) -> Result<String, String> {
+fn parse_onbuild_trigger(text: &str) -> Result<String, String> {
     match text.split_whitespace().next().unwrap_or_default().to_ascii_uppercase().as_str() {
         "" => Err("ONBUILD requires at least one argument".to_owned()),
         "ONBUILD" => Err("Chaining ONBUILD via `ONBUILD ONBUILD` isn't allowed".to_owned()),
@@ -232,7 +232,7 @@ fn trigger(text: &str) -> Result<String, String> {
 }
 
 /// Splits at blanks outside of quotes; quotes and backslashes stay.
-fn words(text: &str) -> Vec<String> {
+fn split_words(text: &str) -> Vec<String> {
     let mut words = vec![String::new()];
     let (mut quote, mut is_escaped) = (None, false);
     for character in text.chars() {
@@ -274,7 +274,7 @@ fn expand(word: &str, env: &[String], depth: usize) -> Result<String, String> {
                 Some(next) if is_quoted && !matches!(next, '"' | '$' | '\\') => text.extend(['\\', next]),
                 next => text.push(next.unwrap_or('\\')),
             },
-            '$' => text.push_str(&variable(&mut characters, env, depth)?),
+            '$' => text.push_str(&expand_variable(&mut characters, env, depth)?),
             other => text.push(other),
         }
     }
@@ -282,7 +282,7 @@ fn expand(word: &str, env: &[String], depth: usize) -> Result<String, String> {
 }
 
 /// What follows a `$`: `NAME`, `{NAME}`, or `{NAME:-DEFAULT}` and its like.
-fn variable(characters: &mut Peekable<Chars<'_>>, env: &[String], depth: usize) -> Result<String, String> {
+fn expand_variable(characters: &mut Peekable<Chars<'_>>, env: &[String], depth: usize) -> Result<String, String> {
     let value = |name: &str| {
         let known = env.iter().filter_map(|variable| variable.split_once('='));
         known.into_iter().find(|(known, _)| *known == name).map(|(_, value)| value.to_owned())
@@ -326,8 +326,8 @@ fn variable(characters: &mut Peekable<Chars<'_>>, env: &[String], depth: usize) 
 mod tests {
     use super::*;
 
-    fn changed(before: ImageConfig, changes: &[&str]) -> Result<Changed> {
-        let mut changed = Changed { config: before, on_build: Vec::new() };
+    fn changed(before: ImageConfig, changes: &[&str]) -> Result<EditedConfig> {
+        let mut changed = EditedConfig { config: before, on_build: Vec::new() };
         let changes: Vec<String> = changes.iter().map(|change| (*change).to_owned()).collect();
         changed.apply(&changes).map(|()| changed)
     }
@@ -354,7 +354,7 @@ mod tests {
             "HEALTHCHECK --interval=5s --retries=2 CMD curl -f x",
             "ONBUILD RUN make",
         ];
-        let Changed { config, on_build } = changed(before, &changes).unwrap();
+        let EditedConfig { config, on_build } = changed(before, &changes).unwrap();
         assert_eq!(config.cmd, text(&["a", "b c"]));
         assert_eq!(config.env, text(&["PATH=/bin:/x", "A=1", "B=two words", "C=$A", "D=1", "E=one  two"]));
         assert_eq!(config.exposed_ports, text(&["80/tcp", "90/udp", "91/udp"]));

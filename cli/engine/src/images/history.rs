@@ -19,11 +19,11 @@ impl Engine {
     pub fn image_history(&self, name: &str, platform: &PlatformChoice) -> Result<Vec<HistoryItem>> {
         let image = self.runtime()?.images().resolve(name)?;
         platform.require(name, &image)?;
-        Ok(steps(&image))
+        Ok(history_items(&image))
     }
 }
 
-fn steps(image: &Image) -> Vec<HistoryItem> {
+fn history_items(image: &Image) -> Vec<HistoryItem> {
     let mut sizes = image.layers.iter().map(|layer| i64::try_from(layer.size).unwrap_or(i64::MAX));
     let unknown = vec![HistoryEntry::default(); if image.history.is_empty() { image.layers.len() } else { 0 }];
     let item = |step: &HistoryEntry| HistoryItem {

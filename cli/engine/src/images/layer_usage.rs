@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct Layers(BTreeMap<Digest, (u64, usize)>);
 
 impl Layers {
-    pub(crate) fn of(images: &[Image]) -> Self {
+    pub(crate) fn from_images(images: &[Image]) -> Self {
         let mut layers: BTreeMap<Digest, (u64, usize)> = BTreeMap::new();
         for image in images {
             let mut seen = BTreeSet::new();

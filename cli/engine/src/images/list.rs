@@ -13,7 +13,7 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::images::layer_usage::Layers;
-use crate::time::moment;
+use crate::time::parse_time_arg;
 
 /// Which images are asked for.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -42,22 +42,22 @@ impl Engine {
         let filters = &request.filters;
         filters.accept(&["dangling", "label", "label!", "before", "since", "until", "reference"])?;
         let dangling = filters.flag("dangling")?;
-        let wanted = Wanted::read(request)?;
+        let wanted = NameFilter::from_request(request)?;
         let created = |key: &str| -> Result<Option<Timestamp>> {
             let Some(name) = filters.values(key).first() else { return Ok(None) };
             Ok(runtime.images().resolve(name)?.created)
         };
         let now = Timestamp::now();
-        let until = filters.values("until").first().map(|text| moment(text, now)).transpose()?;
+        let until = filters.values("until").first().map(|text| parse_time_arg(text, now)).transpose()?;
         let (before, since) = (created("before")?, created("since")?);
         let is_before = |image: &Image, limit: Option<Timestamp>| {
             limit.is_none_or(|limit| image.created.is_some_and(|created| created < limit))
         };
         let mut images = runtime.images().list()?;
-        let layers = request.shared_size.then(|| Layers::of(&images));
+        let layers = request.shared_size.then(|| Layers::from_images(&images));
         images.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.to_string().cmp(&b.id.to_string())));
         images.retain(|image| {
-            filters.labels_wanted(&image.config.labels)
+            filters.matches_label_filters(&image.config.labels)
                 && dangling.is_none_or(|dangling| dangling == image.references.is_empty())
                 && is_before(image, before)
                 && is_before(image, until)
@@ -65,7 +65,7 @@ impl Engine {
         });
         let users = if request.containers { Some(runtime.list(true)?) } else { None };
         let shown = images.iter().filter_map(|image| {
-            let summary = summary(image, &wanted)?;
+            let summary = to_summary(image, &wanted)?;
             let containers = users.as_ref().map_or(-1, |users| {
                 let count = users.iter().filter(|container| container.image_id == summary.id).count();
                 i64::try_from(count).unwrap_or(i64::MAX)
@@ -79,15 +79,15 @@ impl Engine {
 }
 
 /// The names that are asked for.
-struct Wanted {
+struct NameFilter {
     name: Option<String>,
     exact: Option<Reference>,
     pattern: Option<Regex>,
     patterns: Vec<Regex>,
 }
 
-impl Wanted {
-    fn read(request: &ListImages) -> Result<Self> {
+impl NameFilter {
+    fn from_request(request: &ListImages) -> Result<Self> {
         let exact = request.name.as_deref().and_then(|name| name.parse().ok());
         let pattern = match (&request.name, &exact) {
             (Some(name), None) => Some(shell_pattern(name)?),
@@ -97,7 +97,7 @@ impl Wanted {
         Ok(Self { name: request.name.clone(), exact, pattern, patterns: patterns.collect::<Result<_>>()? })
     }
 
-    fn has(&self, name: &Reference) -> bool {
+    fn matches(&self, name: &Reference) -> bool {
         let (repository, whole) = (name.familiar_name(), name.familiar());
         let is_named = match (&self.name, &self.exact, &self.pattern) {
             (Some(text), Some(exact), _) => {
@@ -112,10 +112,11 @@ impl Wanted {
     }
 
     /// Those of an image's names that are asked for, by tags and by digests; none if the image is not.
-    fn among(&self, tags: &[Reference], digests: &[Reference]) -> Option<(Vec<String>, Vec<String>)> {
-        let tagged: Vec<&Reference> = tags.iter().filter(|name| self.has(name)).collect();
+    fn matching_names(&self, tags: &[Reference], digests: &[Reference]) -> Option<(Vec<String>, Vec<String>)> {
+        let tagged: Vec<&Reference> = tags.iter().filter(|name| self.matches(name)).collect();
         // Clients treat a digest as a name of its own if its repository is not shown with a tag.
-        let is_shown = |digest: &&Reference| self.has(digest) || tagged.iter().any(|name| name.name() == digest.name());
+        let is_shown =
+            |digest: &&Reference| self.matches(digest) || tagged.iter().any(|name| name.name() == digest.name());
         let pinned: Vec<String> = digests.iter().filter(is_shown).filter_map(digest_name).collect();
         let is_nameless = tags.is_empty() && digests.is_empty();
         let is_asked_for = match is_nameless {
@@ -127,8 +128,8 @@ impl Wanted {
 }
 
 /// An image with those of its names that are wanted; none when there is no such name.
-fn summary(image: &Image, wanted: &Wanted) -> Option<Summary> {
-    let (repo_tags, repo_digests) = wanted.among(&image.references, &image.repo_digests)?;
+fn to_summary(image: &Image, wanted: &NameFilter) -> Option<Summary> {
+    let (repo_tags, repo_digests) = wanted.matching_names(&image.references, &image.repo_digests)?;
     let size = i64::try_from(image.size).unwrap_or(i64::MAX);
     Some(Summary {
         containers: -1,
@@ -155,7 +156,7 @@ fn shell_pattern(text: &str) -> Result<Regex> {
         match character {
             '*' => pattern.push_str("[^/]*"),
             '?' => pattern.push_str("[^/]"),
-            '[' => pattern.push_str(&class(&mut characters).ok_or_else(invalid)?),
+            '[' => pattern.push_str(&parse_char_class(&mut characters).ok_or_else(invalid)?),
             '\\' => pattern.push_str(&regex::escape(&characters.next().ok_or_else(invalid)?.to_string())),
             other => pattern.push_str(&regex::escape(&other.to_string())),
         }
@@ -165,7 +166,7 @@ fn shell_pattern(text: &str) -> Result<Regex> {
 }
 
 /// The rest of a class, whose opening bracket was read.
-fn class(characters: &mut std::str::Chars<'_>) -> Option<String> {
+fn parse_char_class(characters: &mut std::str::Chars<'_>) -> Option<String> {
     let literal = |character: char| format!("\\x{{{:x}}}", u32::from(character));
     let mut class = String::from("[");
     let mut next = characters.next()?;
@@ -238,7 +239,7 @@ mod tests {
             }
             let tags: Vec<Reference> = tags.iter().map(|tag| tag.parse().unwrap()).collect();
             let digests: Vec<Reference> = digests.iter().map(|name| pinned(name).parse().unwrap()).collect();
-            let (tagged, pinned) = Wanted::read(&request).unwrap().among(&tags, &digests)?;
+            let (tagged, pinned) = NameFilter::from_request(&request).unwrap().matching_names(&tags, &digests)?;
             Some([tagged, pinned].concat().join(" "))
         };
         let (tags, digests) = (["a/box:1", "box:1", "box:2"], ["a/box", "box"]);

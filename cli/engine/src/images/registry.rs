@@ -1,10 +1,10 @@
 //! Registry operations: `POST /images/NAME/push`, `GET /images/search`, `GET /distribution/NAME/json` and tag listing.
 
 use serde::{Deserialize, Serialize};
-use skep_image::{Found, Progress, PullOptions, Pushed, Reference};
+use skep_image::{Progress, PullOptions, Pushed, Reference, SearchResult};
 
 use super::PlatformChoice;
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::docker::image::{Descriptor, Distribution};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -39,7 +39,7 @@ impl Engine {
         progress: &dyn Progress,
     ) -> Result<Pushed> {
         let (engine, name, platform) = (self.clone(), reference.clone(), platform.clone());
-        let runtime = aside(move || {
+        let runtime = run_blocking(move || {
             let runtime = engine.runtime()?;
             if platform.0.is_some() {
                 platform.check(&name.familiar(), &runtime.images().resolve(&name.canonical())?)?;
@@ -49,7 +49,7 @@ impl Engine {
         .await?;
         let pushed = skep_image::push(runtime.images(), reference, options, progress).await?;
         let (reference, id) = (reference.clone(), pushed.id);
-        let told = aside(move || {
+        let told = run_blocking(move || {
             let labels = runtime.images().image(&id)?.config.labels;
             runtime.journal().image("push", &reference.familiar(), &reference.familiar_name(), &labels);
             Ok(())
@@ -64,7 +64,7 @@ impl Engine {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] where there is none.
     pub fn local_tags(&self, repository: &Reference) -> Result<Vec<Reference>> {
-        let tags = self.runtime()?.images().tags_of(repository)?;
+        let tags = self.runtime()?.images().repository_tags(repository)?;
         match tags.is_empty() {
             true => Err(skep_image::PushError::NoImage { name: repository.familiar_name() }.into()),
             false => Ok(tags.into_iter().map(|(name, _)| name).collect()),
@@ -98,7 +98,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a limit or a filter that cannot be; what the registry says.
-    pub async fn search_images(&self, request: &SearchImages, options: &PullOptions) -> Result<Vec<Found>> {
+    pub async fn search_images(&self, request: &SearchImages, options: &PullOptions) -> Result<Vec<SearchResult>> {
         let filters = &request.filters;
         filters.accept(&["is-automated", "is-official", "stars"])?;
         let (official, automated) = (filters.flag("is-official")?, filters.flag("is-automated")?);

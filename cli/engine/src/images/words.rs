@@ -6,7 +6,7 @@ use skep_image::{LayerEvent, Loaded, Pushed, Reference};
 pub const SKIPPED: &str = "Skipped: not an image";
 
 /// What happens to a layer.
-pub fn of_layer(event: &LayerEvent) -> String {
+pub fn layer_status(event: &LayerEvent) -> String {
     match event {
         LayerEvent::Pulling => "Pulling fs layer".to_owned(),
         LayerEvent::Waiting => "Waiting".to_owned(),
@@ -24,6 +24,12 @@ pub fn of_layer(event: &LayerEvent) -> String {
         LayerEvent::LayerExists => "Layer already exists".to_owned(),
         LayerEvent::Mounted { from } => format!("Mounted from {from}"),
     }
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `layer_status`")]
+pub fn of_layer(event: &LayerEvent) -> String {
+    layer_status(event)
 }
 
 /// What a pull begins with, in two parts: `latest`, and `Pulling from library/nginx`.

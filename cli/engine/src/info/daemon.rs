@@ -7,8 +7,8 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use crate::DOCKER_VERSION;
-use crate::advertised::Told;
-use crate::blocking::aside;
+use crate::advertised::AdvertisedState;
+use crate::blocking::run_blocking;
 use crate::docker::info::{Component, Info, Named, Version};
 use crate::engine::Engine;
 use crate::error::Result;
@@ -18,7 +18,7 @@ use crate::time::rfc3339;
 /// Where `docker login` goes without a name.
 const DOCKER_HUB: &str = "https://index.docker.io/v1/";
 /// What stands for the version of a program that there is not.
-const NONE: &str = "N/A";
+const NOT_AVAILABLE: &str = "N/A";
 
 impl Engine {
     /// [`Engine::info`] with everything that clients expect of a daemon.
@@ -27,8 +27,8 @@ impl Engine {
     /// As [`Engine::info`].
     pub async fn daemon_info(&self) -> Result<Info> {
         let (mut info, engine) = (self.info().await?, self.clone());
-        self.add_settings(&mut info.swarm).await;
-        aside(move || Ok(completed(info, &Told::load(&engine.roots().root)?.labels))).await
+        self.add_swarm_settings(&mut info.swarm).await;
+        run_blocking(move || Ok(with_daemon_fields(info, &AdvertisedState::load(&engine.roots().root)?.labels))).await
     }
 }
 
@@ -42,7 +42,7 @@ pub fn daemon_version(oldest: &str, newest: &str) -> Version {
         ("BuildTime", String::new()),
         ("Experimental", text("false")),
         ("GitCommit", String::new()),
-        ("GoVersion", text(NONE)),
+        ("GoVersion", text(NOT_AVAILABLE)),
         ("KernelVersion", version.kernel_version.clone()),
         ("MinAPIVersion", text(oldest)),
         ("Os", version.os.clone()),
@@ -55,20 +55,20 @@ pub fn daemon_version(oldest: &str, newest: &str) -> Version {
         api_version: text(newest),
         min_api_version: Some(text(oldest)),
         git_commit: Some(String::new()),
-        go_version: Some(text(NONE)),
+        go_version: Some(text(NOT_AVAILABLE)),
         build_time: Some(String::new()),
         ..version
     }
 }
 
-fn completed(info: Info, labels: &BTreeMap<String, String>) -> Info {
+fn with_daemon_fields(info: Info, labels: &BTreeMap<String, String>) -> Info {
     let is_unified = info.cgroup_version.as_deref() == Some("2");
-    let none = || Some(object(json!({ "ID": NONE, "Expected": NONE })));
+    let none = || Some(into_json_object(json!({ "ID": NOT_AVAILABLE, "Expected": NOT_AVAILABLE })));
     let registry = json!({ "Name": "docker.io", "Mirrors": [], "Secure": true, "Official": true });
     Info {
         driver_status: Some(Vec::new()),
         memory_limit: Some(true),
-        swap_limit: Some(host::limits_swap()),
+        swap_limit: Some(host::supports_swap_limit()),
         cpu_cfs_period: Some(true),
         cpu_cfs_quota: Some(true),
         cpu_shares: Some(true),
@@ -87,7 +87,7 @@ fn completed(info: Info, labels: &BTreeMap<String, String>) -> Info {
         system_time: Some(rfc3339(Some(Timestamp::now()))),
         os_version: Some(host::operating_system_version()),
         index_server_address: Some(DOCKER_HUB.to_owned()),
-        registry_config: Some(object(json!({
+        registry_config: Some(into_json_object(json!({
             "InsecureRegistryCIDRs": ["::1/128", "127.0.0.0/8"],
             "IndexConfigs": { "docker.io": registry },
             "Mirrors": [],
@@ -99,7 +99,7 @@ fn completed(info: Info, labels: &BTreeMap<String, String>) -> Info {
         no_proxy: Some(String::new()),
         labels: Some(labels.iter().map(|(name, value)| format!("{name}={value}")).collect()),
         experimental_build: Some(false),
-        runtimes: Some(object(json!({ "runc": { "path": "skep" } }))),
+        runtimes: Some(into_json_object(json!({ "runc": { "path": "skep" } }))),
         default_runtime: Some("runc".to_owned()),
         // Containers outlive the API server.
         live_restore_enabled: Some(true),
@@ -113,7 +113,7 @@ fn completed(info: Info, labels: &BTreeMap<String, String>) -> Info {
     }
 }
 
-fn object(value: Value) -> Map<String, Value> {
+fn into_json_object(value: Value) -> Map<String, Value> {
     match value {
         Value::Object(fields) => fields,
         _ => Map::new(),
@@ -136,7 +136,7 @@ mod tests {
         let labels = BTreeMap::from([("disk".to_owned(), "ssd".to_owned())]);
         let info = Info { plugins: Some(Map::new()), cgroup_version: Some("2".to_owned()), ..Info::default() };
         let info = Info { root_dir: Some("/var/lib/skep".to_owned()), ..info };
-        let told = serde_json::to_value(completed(info, &labels)).unwrap();
+        let told = serde_json::to_value(with_daemon_fields(info, &labels)).unwrap();
         // A limit that kernels do not know any more.
         let recorded = include_str!("../../tests/fixtures/info.json");
         assert_eq!(missing(recorded, &told), ["KernelMemory", "KernelMemoryTCP"]);

@@ -6,9 +6,9 @@ use skep_image::{Progress, PullOptions, Reference};
 
 use super::client::Docker;
 use super::inventory::Image;
-use super::plan::{Files, Item, Making, Work};
+use super::plan::{ContainerCreation, Item, VolumeCopy, Work};
 use crate::blobs::BlobKind;
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::docker::service::ServiceSpec;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -22,20 +22,31 @@ impl Engine {
     ///
     /// # Errors
     /// The step failed. Other steps can still be applied.
-    pub async fn bring(&self, docker: &Docker, step: &[&Item], progress: Arc<dyn Progress>) -> Result<Vec<String>> {
+    pub async fn apply_migration_step(
+        &self,
+        docker: &Docker,
+        step: &[&Item],
+        progress: Arc<dyn Progress>,
+    ) -> Result<Vec<String>> {
         let failed = |error: Error| {
             let names: Vec<&str> = step.iter().map(|item| item.name.as_str()).collect();
             let kind = step.first().map_or("", |item| item.kind.word());
             error.because(format!("cannot migrate {kind} {}", names.join(", ")))
         };
         let brought = match step {
-            [item] if !matches!(item.work, Some(Work::Image(..))) => self.bring_one(item).await,
-            images => self.bring_images(docker, images, progress).await,
+            [item] if !matches!(item.work, Some(Work::Image(..))) => self.migrate_item(item).await,
+            images => self.migrate_images(docker, images, progress).await,
         };
         brought.map_err(failed)
     }
 
-    async fn bring_images(
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `apply_migration_step`")]
+    pub async fn bring(&self, docker: &Docker, step: &[&Item], progress: Arc<dyn Progress>) -> Result<Vec<String>> {
+        self.apply_migration_step(docker, step, progress).await
+    }
+
+    async fn migrate_images(
         &self,
         docker: &Docker,
         images: &[&Item],
@@ -50,60 +61,63 @@ impl Engine {
         }
         let engine = self.clone();
         let request = LoadImages { platform: None, names: Some(names) };
-        docker.images(&asked, move |archive| engine.load_images(&request, archive, &*progress).map(drop)).await?;
+        docker
+            .export_images(&asked, move |archive| engine.load_images(&request, archive, &*progress).map(drop))
+            .await?;
         Ok(Vec::new())
     }
 
-    async fn bring_one(&self, item: &Item) -> Result<Vec<String>> {
+    async fn migrate_item(&self, item: &Item) -> Result<Vec<String>> {
         let (engine, name) = (self.clone(), item.name.clone());
         match &item.work {
             Some(Work::Names(id, names)) => {
                 let (id, names) = (id.clone(), names.clone());
-                aside(move || names.iter().try_for_each(|name| engine.tag_image(&id, name))).await?;
+                run_blocking(move || names.iter().try_for_each(|name| engine.tag_image(&id, name))).await?;
             }
             Some(Work::Volume(request)) => {
                 let request = request.clone();
-                aside(move || engine.create_volume(&request)).await?;
+                run_blocking(move || engine.create_volume(&request)).await?;
             }
-            Some(Work::Files(Files { from, labels, anonymous })) => {
+            Some(Work::Files(VolumeCopy { from, labels, anonymous })) => {
                 let (from, labels, anonymous) = (from.clone(), labels.clone(), *anonymous);
-                aside(move || Ok(engine.runtime()?.volumes().create_copy(&name, &labels, anonymous, &from)?)).await?;
+                run_blocking(move || Ok(engine.runtime()?.volumes().create_copy(&name, &labels, anonymous, &from)?))
+                    .await?;
             }
-            Some(Work::Network(request)) => _ = self.bring_network(request).await?,
-            Some(Work::Container(making)) => return self.bring_container(making).await,
-            Some(Work::Start) => return aside(move || engine.start_container(&name)).await,
+            Some(Work::Network(request)) => _ = self.migrate_network(request).await?,
+            Some(Work::Container(making)) => return self.migrate_container(making).await,
+            Some(Work::Start) => return run_blocking(move || engine.start_container(&name)).await,
             Some(Work::Config(spec)) => _ = self.swarm().await?.create_blob(BlobKind::Config, spec).await?,
             Some(Work::Labels(labels)) => {
                 let change = NodeChange { labels_added: labels.clone(), ..NodeChange::default() };
                 self.swarm().await?.change_node(&name, &change).await?;
             }
-            Some(Work::Service(spec, volumes)) => return self.bring_service(spec, volumes).await,
+            Some(Work::Service(spec, volumes)) => return self.migrate_service(spec, volumes).await,
             Some(Work::Image(..)) | None => {}
         }
         Ok(Vec::new())
     }
 
-    async fn bring_container(&self, making: &Making) -> Result<Vec<String>> {
-        let Making { request, image, volumes, starts } = making;
+    async fn migrate_container(&self, making: &ContainerCreation) -> Result<Vec<String>> {
+        let ContainerCreation { request, image, volumes, starts } = making;
         let (engine, mut request, image, volumes) = (self.clone(), (**request).clone(), image.clone(), volumes.clone());
-        let request = aside(move || {
+        let request = run_blocking(move || {
             engine.require_volumes(&volumes)?;
             let wanted = &mut request.body.config.image;
-            *wanted = engine.name_here(wanted, &image)?;
+            *wanted = engine.local_image_name(wanted, &image)?;
             Ok(request)
         });
         let made = self.create_container(request.await?).await?;
         let mut warnings = made.warnings;
         if *starts {
             let engine = self.clone();
-            warnings.extend(aside(move || engine.start_container(&made.id)).await?);
+            warnings.extend(run_blocking(move || engine.start_container(&made.id)).await?);
         }
         Ok(warnings)
     }
 
-    async fn bring_service(&self, spec: &ServiceSpec, volumes: &[String]) -> Result<Vec<String>> {
+    async fn migrate_service(&self, spec: &ServiceSpec, volumes: &[String]) -> Result<Vec<String>> {
         let (engine, volumes) = (self.clone(), volumes.to_vec());
-        aside(move || engine.require_volumes(&volumes)).await?;
+        run_blocking(move || engine.require_volumes(&volumes)).await?;
         // The image is named as docker has pinned it.
         let pinning = Pinning { as_named: true, ..Pinning::default() };
         let made = self.swarm().await?.create_service(spec, &PullOptions::default(), pinning).await?;
@@ -116,9 +130,9 @@ impl Engine {
     }
 
     /// The local name of a container's image: the requested name, or the id if that name now refers to another image.
-    fn name_here(&self, asked: &str, image: &Image) -> Result<String> {
-        let images = self.images_here()?;
-        let found = images.iter().find(|other| other.is(image));
+    fn local_image_name(&self, asked: &str, image: &Image) -> Result<String> {
+        let images = self.local_image_inventory()?;
+        let found = images.iter().find(|other| other.is_same_image(image));
         let found = found.ok_or_else(|| Error::not_found(format!("No such image: {asked}")))?;
         let is_named = asked.parse::<Reference>().is_ok_and(|name| found.names.contains(&name));
         Ok(if is_named { asked.to_owned() } else { found.ids.first().cloned().unwrap_or_default() })

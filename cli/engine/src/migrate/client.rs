@@ -18,15 +18,15 @@ use tokio::task::JoinSet;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use crate::ErrorKind;
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::docker::API_VERSION;
 use crate::error::{Error, Result, chain_of};
 
 /// The timeout for responses other than image archives.
-const PATIENCE: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The longest such answer: the contents of all configs may be in it.
-const ANSWER_BYTES_MAX: usize = 256 << 20;
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// The header in which a daemon says which version of its API it speaks.
 const API_HEADER: &str = "api-version";
@@ -41,7 +41,7 @@ pub struct Docker {
 }
 
 /// A response whose body is unread, and the connection that delivers it.
-struct Answer {
+struct DaemonResponse {
     response: Response<Incoming>,
     _connection: (http1::SendRequest<Empty<Bytes>>, JoinSet<hyper::Result<()>>),
 }
@@ -49,7 +49,7 @@ struct Answer {
 /// What docker says of a request that it refuses.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Refusal {
+struct ErrorBody {
     message: String,
 }
 
@@ -59,8 +59,8 @@ impl Docker {
     /// # Errors
     /// [`ErrorKind::BadArgument`] for a remote daemon, [`ErrorKind::Unavailable`] if it does not respond.
     pub async fn connect(address: &str) -> Result<Self> {
-        let docker = Self { address: address.to_owned(), socket: socket(address)?, version: String::new() };
-        let spoken = in_time(docker.ask("/_ping")).await?.response;
+        let docker = Self { address: address.to_owned(), socket: parse_socket_path(address)?, version: String::new() };
+        let spoken = with_timeout(docker.send_get("/_ping")).await?.response;
         let version =
             spoken.headers().get(API_HEADER).and_then(|version| version.to_str().ok()).and_then(common_version);
         let unknown = || Error::new(ErrorKind::Unavailable, format!("the server at {address} is not a Docker daemon"));
@@ -72,7 +72,7 @@ impl Docker {
     /// # Errors
     /// What docker says; the answer is not understood, too long or too late.
     pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        let body = in_time(async { self.ask(path).await?.whole().await }).await?;
+        let body = with_timeout(async { self.send_get(path).await?.read_body().await }).await?;
         serde_json::from_slice(&body).map_err(|error| {
             Error::new(ErrorKind::Internal, format!("cannot parse Docker's response to GET {path}: {error}"))
         })
@@ -83,20 +83,21 @@ impl Docker {
     ///
     /// # Errors
     /// What docker says, and those of `take`.
-    pub(super) async fn images<T: Send + 'static>(
+    pub(super) async fn export_images<T: Send + 'static>(
         &self,
         names: &[String],
         take: impl FnOnce(&mut dyn Read) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let names: Vec<String> =
             names.iter().map(|name| format!("names={}", utf8_percent_encode(name, NON_ALPHANUMERIC))).collect();
-        let Answer { response, _connection } = self.ask(&format!("/images/get?{}", names.join("&"))).await?;
+        let DaemonResponse { response, _connection } =
+            self.send_get(&format!("/images/get?{}", names.join("&"))).await?;
         let bytes = response.into_body().into_data_stream().map_err(io::Error::other);
         let mut archive = SyncIoBridge::new(StreamReader::new(Box::pin(bytes)));
-        aside(move || take(&mut archive)).await
+        run_blocking(move || take(&mut archive)).await
     }
 
-    async fn ask(&self, path: &str) -> Result<Answer> {
+    async fn send_get(&self, path: &str) -> Result<DaemonResponse> {
         let silent = |error: &(dyn std::error::Error + 'static)| {
             let (address, reason) = (&self.address, chain_of(error));
             let words =
@@ -112,33 +113,33 @@ impl Docker {
             .body(Empty::<Bytes>::new())
             .map_err(|error| Error::bad_argument(format!("invalid Docker request path {path}: {error}")))?;
         let response = sender.send_request(request).await.map_err(|error| silent(&error))?;
-        let answer = Answer { response, _connection: (sender, driver) };
+        let answer = DaemonResponse { response, _connection: (sender, driver) };
         match answer.response.status() {
             StatusCode::OK => Ok(answer),
-            refused => Err(answer.refusal(refused).await),
+            refused => Err(answer.into_error(refused).await),
         }
     }
 }
 
-impl Answer {
-    async fn whole(self) -> Result<Bytes> {
-        let body = Limited::new(self.response.into_body(), ANSWER_BYTES_MAX).collect().await;
+impl DaemonResponse {
+    async fn read_body(self) -> Result<Bytes> {
+        let body = Limited::new(self.response.into_body(), RESPONSE_BYTES_MAX).collect().await;
         let broken = |error: Box<dyn std::error::Error + Send + Sync>| {
             Error::new(ErrorKind::Unavailable, format!("cannot read Docker's response: {error}"))
         };
         Ok(body.map_err(broken)?.to_bytes())
     }
 
-    async fn refusal(self, status: StatusCode) -> Error {
-        let said = self.whole().await.unwrap_or_default();
-        let said: Refusal = serde_json::from_slice(&said).unwrap_or_default();
+    async fn into_error(self, status: StatusCode) -> Error {
+        let said = self.read_body().await.unwrap_or_default();
+        let said: ErrorBody = serde_json::from_slice(&said).unwrap_or_default();
         let kind = if status == StatusCode::NOT_FOUND { ErrorKind::NotFound } else { ErrorKind::Unavailable };
         Error::new(kind, format!("Error response from daemon: {} ({status})", said.message))
     }
 }
 
 /// The socket's path, of an address as `DOCKER_HOST` has it.
-fn socket(address: &str) -> Result<PathBuf> {
+fn parse_socket_path(address: &str) -> Result<PathBuf> {
     match address.strip_prefix("unix://") {
         Some(path) if path.starts_with('/') => Ok(PathBuf::from(path)),
         _ => Err(Error::bad_argument(format!(
@@ -154,10 +155,11 @@ fn common_version(theirs: &str) -> Option<String> {
     Some(format!("/v1.{}", minor(theirs)?.min(minor(API_VERSION)?)))
 }
 
-async fn in_time<T>(answer: impl Future<Output = Result<T>>) -> Result<T> {
-    let late =
-        |_| Error::new(ErrorKind::Timeout, format!("docker did not answer within {} seconds", PATIENCE.as_secs()));
-    tokio::time::timeout(PATIENCE, answer).await.map_err(late)?
+async fn with_timeout<T>(answer: impl Future<Output = Result<T>>) -> Result<T> {
+    let late = |_| {
+        Error::new(ErrorKind::Timeout, format!("docker did not answer within {} seconds", REQUEST_TIMEOUT.as_secs()))
+    };
+    tokio::time::timeout(REQUEST_TIMEOUT, answer).await.map_err(late)?
 }
 
 #[cfg(test)]
@@ -167,9 +169,9 @@ mod tests {
 
     #[test]
     fn only_a_docker_on_this_machine_is_asked() {
-        assert_eq!(socket("unix:///run/docker.sock").unwrap(), PathBuf::from("/run/docker.sock"));
+        assert_eq!(parse_socket_path("unix:///run/docker.sock").unwrap(), PathBuf::from("/run/docker.sock"));
         for address in ["tcp://10.0.0.1:2376", "ssh://me@there", "unix://docker.sock", "/run/docker.sock"] {
-            let error = socket(address).unwrap_err();
+            let error = parse_socket_path(address).unwrap_err();
             assert!(error.kind() == ErrorKind::BadArgument && error.to_string().contains("run skep there"), "{error}");
         }
     }

@@ -6,9 +6,9 @@ use jiff::Timestamp;
 use skep_common::mount_point::same_place;
 use skep_runtime::config::TASK_LABEL;
 
-use super::inventory::There;
+use super::inventory::DockerInventory;
 use crate::containers::CreateContainer;
-use crate::convert::container::mounts::bind;
+use crate::convert::container::mounts::parse_bind;
 use crate::docker::Named;
 use crate::docker::container::{Container, MountPoint};
 use crate::docker::create::{Config, CreateRequest, EndpointSettings, HostConfig, NetworkingConfig};
@@ -17,7 +17,7 @@ use crate::docker::create::{Config, CreateRequest, EndpointSettings, HostConfig,
 const SERVICE_LABEL: &str = "com.docker.swarm.service.name";
 
 /// How another container's namespace is asked for.
-const OF_CONTAINER: &str = "container:";
+const CONTAINER_MODE_PREFIX: &str = "container:";
 
 /// Letters of an id by which docker calls a container that has no other name.
 const SHORT_ID: usize = 12;
@@ -33,7 +33,7 @@ pub(super) fn is_task(container: &Container) -> bool {
 }
 
 /// The command by which docker ends it, and leaves it ended.
-pub(super) fn how_to_stop(container: &Container) -> String {
+pub(super) fn stop_command(container: &Container) -> String {
     match container.config.labels.as_ref().and_then(|labels| labels.get(SERVICE_LABEL)) {
         Some(service) => format!("docker service scale {service}=0"),
         None => format!("docker stop {}", name(container)),
@@ -46,7 +46,7 @@ pub(super) fn volumes(container: &Container) -> impl Iterator<Item = &str> {
 }
 
 /// When it has ended last, if it ever has.
-pub(super) fn ended(container: &Container) -> Option<Timestamp> {
+pub(super) fn finished_at(container: &Container) -> Option<Timestamp> {
     container.state.finished_at.parse().ok()
 }
 
@@ -57,13 +57,13 @@ pub(super) fn networks(container: &Container) -> impl Iterator<Item = &str> {
 }
 
 /// The containers, each after those that it refers to.
-pub(super) fn in_order(there: &There) -> Vec<&Container> {
+pub(super) fn in_dependency_order(there: &DockerInventory) -> Vec<&Container> {
     let mut waiting: Vec<&Container> = there.containers.iter().filter(|container| !is_task(container)).collect();
     let mut ordered = Vec::new();
     while !waiting.is_empty() {
         let names: BTreeSet<&str> = waiting.iter().map(|container| name(container)).collect();
         let waits =
-            |container: &&Container| others(container, there).iter().any(|other| names.contains(other.as_str()));
+            |container: &&Container| dependencies(container, there).iter().any(|other| names.contains(other.as_str()));
         let (later, ready): (Vec<_>, Vec<_>) = waiting.iter().copied().partition(waits);
         // Those that refer to each other are as good in any order.
         let is_stuck = ready.is_empty();
@@ -74,22 +74,24 @@ pub(super) fn in_order(there: &There) -> Vec<&Container> {
 }
 
 /// The names of the containers whose namespaces it is in, and of those that it is linked to.
-fn others(container: &Container, there: &There) -> Vec<String> {
+fn dependencies(container: &Container, there: &DockerInventory) -> Vec<String> {
     let host = &container.host_config;
-    let modes = [&host.network_mode, &host.pid_mode, &host.ipc_mode].map(|mode| by_name(mode, there));
-    let joined = modes.iter().filter_map(|mode| mode.strip_prefix(OF_CONTAINER).map(str::to_owned));
+    let modes = [&host.network_mode, &host.pid_mode, &host.ipc_mode].map(|mode| replace_id_with_name(mode, there));
+    let joined = modes.iter().filter_map(|mode| mode.strip_prefix(CONTAINER_MODE_PREFIX).map(str::to_owned));
     let links = host.links.iter().flatten().flatten();
     let linked = links.map(|link| link.split(':').next().unwrap_or_default().trim_start_matches('/').to_owned());
     joined.chain(linked).filter(|other| other != name(container)).collect()
 }
 
 /// The request by which a container is made here that is as docker's.
-pub(super) fn request(container: &Container, there: &There) -> CreateContainer {
+pub(super) fn to_create_request(container: &Container, there: &DockerInventory) -> CreateContainer {
     let host = host_config(container, there);
-    let is_alone = matches!(host.network_mode.as_str(), "host" | "none") || host.network_mode.starts_with(OF_CONTAINER);
+    let is_alone =
+        matches!(host.network_mode.as_str(), "host" | "none") || host.network_mode.starts_with(CONTAINER_MODE_PREFIX);
     let endpoints = container.network_settings.networks.iter().filter(|_| !is_alone);
-    let endpoints: Named<EndpointSettings> =
-        endpoints.map(|(network, settings)| (network.clone(), endpoint(container, network, settings))).collect();
+    let endpoints: Named<EndpointSettings> = endpoints
+        .map(|(network, settings)| (network.clone(), requested_endpoint_settings(container, network, settings)))
+        .collect();
     let body = CreateRequest {
         config: config(container, there),
         host_config: Some(host),
@@ -104,10 +106,10 @@ fn short_id(container: &Container) -> &str {
 }
 
 /// What runs. Docker has put into it already what the image says.
-fn config(container: &Container, there: &There) -> Config {
+fn config(container: &Container, there: &DockerInventory) -> Config {
     let mut config = container.config.clone();
     let is_made_up = config.hostname == short_id(container) || config.hostname == there.machine;
-    if is_made_up || container.host_config.network_mode.starts_with(OF_CONTAINER) {
+    if is_made_up || container.host_config.network_mode.starts_with(CONTAINER_MODE_PREFIX) {
         config.hostname.clear();
         config.domainname.clear();
     }
@@ -119,19 +121,19 @@ fn config(container: &Container, there: &There) -> Config {
     config
 }
 
-fn host_config(container: &Container, there: &There) -> HostConfig {
+fn host_config(container: &Container, there: &DockerInventory) -> HostConfig {
     let mut host = container.host_config.clone();
     for mode in [&mut host.network_mode, &mut host.pid_mode, &mut host.ipc_mode] {
-        *mode = by_name(mode, there);
+        *mode = replace_id_with_name(mode, there);
     }
     // Docker reports its default lists if the user set none. Only empty lists are treated as explicit.
     for paths in [&mut host.masked_paths, &mut host.readonly_paths] {
         *paths = paths.take().filter(|paths| paths.as_ref().is_some_and(Vec::is_empty));
     }
     host.runtime = host.runtime.filter(|runtime| !runtime.starts_with("io.containerd.runc."));
-    name_volumes(&mut host, &container.mounts);
+    name_anonymous_volumes(&mut host, &container.mounts);
     let missing =
-        container.mounts.iter().filter(|mount| mount.kind != "tmpfs" && !is_asked_for(&host, mount)).map(as_bind);
+        container.mounts.iter().filter(|mount| mount.kind != "tmpfs" && !is_explicit_mount(&host, mount)).map(as_bind);
     let binds: Vec<String> = host.binds.iter().flatten().flatten().cloned().chain(missing).collect();
     host.binds = Some(Some(binds));
     // What comes from other containers is among the mounts.
@@ -140,7 +142,7 @@ fn host_config(container: &Container, there: &There) -> HostConfig {
 }
 
 /// Volumes that were asked for without a name have got one.
-fn name_volumes(host: &mut HostConfig, mounts: &[MountPoint]) {
+fn name_anonymous_volumes(host: &mut HostConfig, mounts: &[MountPoint]) {
     for asked in host.mounts.iter_mut().flatten().filter(|asked| asked.kind == "volume" && asked.source.is_empty()) {
         let found = mounts.iter().find(|mount| same_place(&mount.destination, &asked.target));
         asked.source = found.map(|mount| mount.name.clone()).unwrap_or_default();
@@ -149,8 +151,8 @@ fn name_volumes(host: &mut HostConfig, mounts: &[MountPoint]) {
 
 /// Whether a mount is one of those that the container was asked for with: the others are volumes without a name, and those of
 /// other containers.
-fn is_asked_for(host: &HostConfig, mount: &MountPoint) -> bool {
-    let binds = host.binds.iter().flatten().flatten().filter_map(|text| bind(text).ok()).map(|spec| spec.target);
+fn is_explicit_mount(host: &HostConfig, mount: &MountPoint) -> bool {
+    let binds = host.binds.iter().flatten().flatten().filter_map(|text| parse_bind(text).ok()).map(|spec| spec.target);
     let others = host.mounts.iter().flatten().map(|asked| asked.target.clone());
     binds.chain(others).any(|target| same_place(&target, &mount.destination))
 }
@@ -162,10 +164,10 @@ fn as_bind(mount: &MountPoint) -> String {
 }
 
 /// Replaces the container or network id in a mode by its name, because ids differ after the migration.
-fn by_name(mode: &str, there: &There) -> String {
-    if let Some(id) = mode.strip_prefix(OF_CONTAINER) {
+fn replace_id_with_name(mode: &str, there: &DockerInventory) -> String {
+    if let Some(id) = mode.strip_prefix(CONTAINER_MODE_PREFIX) {
         let found = there.containers.iter().find(|other| !id.is_empty() && other.id.starts_with(id));
-        return format!("{OF_CONTAINER}{}", found.map_or(id.trim_start_matches('/'), name));
+        return format!("{CONTAINER_MODE_PREFIX}{}", found.map_or(id.trim_start_matches('/'), name));
     }
     let found = there.networks.iter().find(|network| network.id == mode);
     found.map_or_else(|| mode.to_owned(), |network| network.name.clone())
@@ -173,7 +175,7 @@ fn by_name(mode: &str, there: &There) -> String {
 
 /// The endpoint settings that the user requested. The rest was assigned by Docker: the old addresses, and the
 /// container's id as an alias.
-fn endpoint(container: &Container, network: &str, settings: &EndpointSettings) -> EndpointSettings {
+fn requested_endpoint_settings(container: &Container, network: &str, settings: &EndpointSettings) -> EndpointSettings {
     let mut aliases = settings.aliases.clone().unwrap_or_default();
     aliases.retain(|alias| alias != short_id(container));
     EndpointSettings {

@@ -11,7 +11,7 @@ use skep_image::Reference;
 use super::client::Docker;
 use crate::ErrorKind;
 use crate::blobs::{BlobKind, ListBlobs};
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::containers::ListContainers;
 use crate::docker::blob::Blob;
 use crate::docker::container::{Container, Summary};
@@ -41,12 +41,12 @@ pub(super) struct Image {
 
 impl Image {
     /// Whether it is the same one.
-    pub(super) fn is(&self, other: &Self) -> bool {
+    pub(super) fn is_same_image(&self, other: &Self) -> bool {
         self.ids.iter().any(|id| other.ids.contains(id))
     }
 
     /// As people call it.
-    pub(super) fn shown(&self) -> String {
+    pub(super) fn display_name(&self) -> String {
         match self.names.as_slice() {
             [] => self.ids.first().cloned().unwrap_or_default(),
             names => names.iter().map(Reference::familiar).collect::<Vec<_>>().join(", "),
@@ -56,7 +56,7 @@ impl Image {
 
 /// What docker has.
 #[derive(Debug, Default)]
-pub(super) struct There {
+pub(super) struct DockerInventory {
     /// The machine's name, which containers on its network have, too.
     pub(super) machine: String,
     pub(super) images: Vec<Image>,
@@ -64,12 +64,12 @@ pub(super) struct There {
     pub(super) networks: Vec<Network>,
     pub(super) containers: Vec<Container>,
     /// Of a swarm, if docker is a manager there.
-    pub(super) swarm: Option<TheirSwarm>,
+    pub(super) swarm: Option<DockerSwarmInventory>,
 }
 
 /// What a swarm of docker's has, beside its networks.
 #[derive(Debug, Default)]
-pub(super) struct TheirSwarm {
+pub(super) struct DockerSwarmInventory {
     pub(super) configs: Vec<Blob>,
     pub(super) secrets: Vec<Blob>,
     pub(super) services: Vec<Service>,
@@ -78,7 +78,7 @@ pub(super) struct TheirSwarm {
 
 /// What is here.
 #[derive(Debug, Default)]
-pub(super) struct Here {
+pub(super) struct LocalInventory {
     pub(super) images: Vec<Image>,
     /// Since when each volume has its files; `None` where these are elsewhere.
     pub(super) volumes: BTreeMap<String, Option<Timestamp>>,
@@ -90,12 +90,12 @@ pub(super) struct Here {
     /// Bridges of docker's that this machine has.
     pub(super) bridges: BTreeSet<String>,
     /// Of a swarm, if this node is a manager there.
-    pub(super) swarm: Option<OurSwarm>,
+    pub(super) swarm: Option<LocalSwarmInventory>,
 }
 
 /// What a swarm of ours has.
 #[derive(Debug, Default)]
-pub(super) struct OurSwarm {
+pub(super) struct LocalSwarmInventory {
     pub(super) configs: BTreeSet<String>,
     pub(super) secrets: BTreeSet<String>,
     pub(super) services: BTreeSet<String>,
@@ -133,15 +133,15 @@ impl From<ListedImage> for Image {
 /// The machine and its swarm, as far as they are needed.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Machine {
+struct DaemonInfo {
     name: String,
     swarm: SwarmInfo,
 }
 
 impl Docker {
     /// Everything that it has.
-    pub(super) async fn inventory(&self) -> Result<There> {
-        let machine: Machine = self.get("/info").await?;
+    pub(super) async fn inventory(&self) -> Result<DockerInventory> {
+        let machine: DaemonInfo = self.get("/info").await?;
         let images: Vec<ListedImage> = self.get("/images/json?manifests=true").await?;
         let volumes: List = self.get("/volumes").await?;
         let mut containers = Vec::new();
@@ -152,7 +152,7 @@ impl Docker {
                 found => containers.push(found?),
             }
         }
-        Ok(There {
+        Ok(DockerInventory {
             machine: machine.name,
             images: images.into_iter().map(Image::from).collect(),
             volumes: volumes.volumes,
@@ -162,8 +162,8 @@ impl Docker {
         })
     }
 
-    async fn swarm(&self) -> Result<TheirSwarm> {
-        Ok(TheirSwarm {
+    async fn swarm(&self) -> Result<DockerSwarmInventory> {
+        Ok(DockerSwarmInventory {
             configs: self.get("/configs").await?,
             secrets: self.get("/secrets").await?,
             services: self.get("/services?status=true").await?,
@@ -173,42 +173,43 @@ impl Docker {
 }
 
 /// The bridge of a network of docker's.
-pub(super) fn bridge(network: &Network) -> String {
+pub(super) fn bridge_name(network: &Network) -> String {
     let named = network.options.as_ref().and_then(|options| options.get(BRIDGE_OPTION));
     named.cloned().unwrap_or_else(|| format!("br-{}", network.id.chars().take(12).collect::<String>()))
 }
 
 impl Engine {
     /// What is here, as far as it matters to what docker has.
-    pub(super) async fn inventory(&self, there: &There) -> Result<Here> {
+    pub(super) async fn inventory(&self, there: &DockerInventory) -> Result<LocalInventory> {
         let listed = self.list_networks(&ListNetworks::default()).await?;
-        let swarm = if self.swarm_info().await.control_available { Some(self.our_swarm().await?) } else { None };
-        let bridges: Vec<String> = there.networks.iter().map(bridge).collect();
+        let swarm =
+            if self.swarm_info().await.control_available { Some(self.local_swarm_inventory().await?) } else { None };
+        let bridges: Vec<String> = there.networks.iter().map(bridge_name).collect();
         let directories: Vec<String> = there.volumes.iter().map(|volume| volume.mountpoint.clone()).collect();
         let engine = self.clone();
-        let here = aside(move || {
+        let here = run_blocking(move || {
             let containers = engine.list_containers(&ListContainers { all: true, ..ListContainers::default() })?;
             let state = |container: Summary| {
                 let name = container.names.first().map(|name| name.trim_start_matches('/').to_owned());
                 (name.unwrap_or_default(), container.state)
             };
             let volumes = engine.runtime()?.volumes().list()?.into_iter();
-            Ok(Here {
-                images: engine.images_here()?,
+            Ok(LocalInventory {
+                images: engine.local_image_inventory()?,
                 volumes: volumes
                     .map(|volume| (volume.name, volume.options.is_empty().then_some(volume.created)))
                     .collect(),
                 containers: containers.into_iter().map(state).collect(),
                 directories: directories.into_iter().filter(|path| Path::new(path).is_dir()).collect(),
                 bridges: bridges.into_iter().filter(|name| has_link(name)).collect(),
-                ..Here::default()
+                ..LocalInventory::default()
             })
         });
-        Ok(Here { networks: listed.networks, swarm, ..here.await? })
+        Ok(LocalInventory { networks: listed.networks, swarm, ..here.await? })
     }
 
     /// The images that are here.
-    pub(super) fn images_here(&self) -> Result<Vec<Image>> {
+    pub(super) fn local_image_inventory(&self) -> Result<Vec<Image>> {
         let image = |image: skep_image::Image| Image {
             ids: std::iter::once(image.id.to_string()).chain(image.manifest.map(|digest| digest.to_string())).collect(),
             names: image.references,
@@ -216,11 +217,11 @@ impl Engine {
         Ok(self.runtime()?.images().list()?.into_iter().map(image).collect())
     }
 
-    async fn our_swarm(&self) -> Result<OurSwarm> {
+    async fn local_swarm_inventory(&self) -> Result<LocalSwarmInventory> {
         let swarm = self.swarm().await?;
         let names = |blobs: Vec<Blob>| blobs.iter().map(|blob| blob.name().to_owned()).collect();
         let services = swarm.list_services(&ListServices::default()).await?;
-        Ok(OurSwarm {
+        Ok(LocalSwarmInventory {
             configs: names(swarm.list_blobs(BlobKind::Config, &ListBlobs::default()).await?),
             secrets: names(swarm.list_blobs(BlobKind::Secret, &ListBlobs::default()).await?),
             services: services.iter().map(|service| service.name().to_owned()).collect(),

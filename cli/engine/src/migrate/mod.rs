@@ -21,8 +21,14 @@ mod swarm;
 mod tests;
 
 pub use self::client::Docker;
-pub use self::plan::{Fate, Item, Kind, Part, Plan, VolumeWay, Wishes};
-use crate::blocking::aside;
+#[allow(deprecated)]
+pub use self::plan::Fate;
+#[allow(deprecated)]
+pub use self::plan::VolumeWay;
+#[allow(deprecated)]
+pub use self::plan::Wishes;
+pub use self::plan::{Item, Kind, MigrationAction, MigrationOptions, Part, Plan, VolumeMode};
+use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
 
@@ -31,14 +37,14 @@ impl Engine {
     ///
     /// # Errors
     /// Docker, or this node, cannot be asked.
-    pub async fn plan_migration(&self, docker: &Docker, wishes: &Wishes) -> Result<Plan> {
+    pub async fn plan_migration(&self, docker: &Docker, wishes: &MigrationOptions) -> Result<Plan> {
         let there = docker.inventory().await?;
         let here = self.inventory(&there).await?;
         let plan = plan::plan(&there, &here, wishes);
         let engine = self.clone();
-        aside(
-            move || Ok(plan.refused_by(|request| engine.check_container(request).err().map(|error| chain_of(&error)))),
-        )
+        run_blocking(move || {
+            Ok(plan.reject_containers(|request| engine.check_container(request).err().map(|error| chain_of(&error))))
+        })
         .await
     }
 }

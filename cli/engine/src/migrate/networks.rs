@@ -2,14 +2,14 @@
 
 use ipnet::IpNet;
 
-use super::inventory::{BRIDGE_OPTION, Here, bridge};
+use super::inventory::{BRIDGE_OPTION, LocalInventory, bridge_name};
 use crate::docker::network::{CreateRequest, Ipam, IpamConfig, Network};
 
 /// Networks that each side has of itself.
 const BUILTIN: [&str; 5] = ["bridge", "host", "none", "docker_gwbridge", skep_net::GATEWAY_BRIDGE];
 
 /// Options that Docker adds by itself.
-const NOTES: [&str; 3] = [
+const IMPLICIT_OPTIONS: [&str; 3] = [
     "com.docker.network.driver.overlay.vxlanid_list",
     "com.docker.network.enable_ipv4",
     "com.docker.network.enable_ipv6",
@@ -21,23 +21,23 @@ pub(super) fn is_builtin(network: &Network) -> bool {
 }
 
 /// Whether it is the swarm's.
-pub(super) fn is_swarms(network: &Network) -> bool {
+pub(super) fn is_swarm_scoped(network: &Network) -> bool {
     network.scope == "swarm"
 }
 
 /// Whether skep has such networks.
-pub(super) fn is_known(network: &Network) -> bool {
+pub(super) fn is_supported(network: &Network) -> bool {
     network.config_only || matches!(network.driver.as_str(), "bridge" | "macvlan" | "ipvlan" | "overlay")
 }
 
 /// The bridge by which docker has the same addresses on this machine, as long as the network is there.
-pub(super) fn held(network: &Network, here: &Here) -> Option<String> {
-    Some(bridge(network)).filter(|bridge| network.driver == "bridge" && here.bridges.contains(bridge))
+pub(super) fn conflicting_bridge(network: &Network, here: &LocalInventory) -> Option<String> {
+    Some(bridge_name(network)).filter(|bridge| network.driver == "bridge" && here.bridges.contains(bridge))
 }
 
 /// A network of this machine's that has some of its addresses, and those.
-pub(super) fn overlapping<'a>(network: &Network, here: &'a Here) -> Option<(&'a str, IpNet)> {
-    let others = here.networks.iter().filter(|other| !other.config_only && !is_swarms(other));
+pub(super) fn overlapping<'a>(network: &Network, here: &'a LocalInventory) -> Option<(&'a str, IpNet)> {
+    let others = here.networks.iter().filter(|other| !other.config_only && !is_swarm_scoped(other));
     let mut others = others.flat_map(|other| subnets(other).map(move |subnet| (other.name.as_str(), subnet)));
     let is_shared = |other: &IpNet| subnets(network).any(|own| own.contains(other) || other.contains(&own));
     others.find(|(_, subnet)| !network.config_only && is_shared(subnet))
@@ -49,11 +49,11 @@ fn subnets(network: &Network) -> impl Iterator<Item = IpNet> {
 }
 
 /// The request by which it is made here.
-pub(super) fn request(network: &Network, here: &Here) -> CreateRequest {
+pub(super) fn to_create_request(network: &Network, here: &LocalInventory) -> CreateRequest {
     let base = CreateRequest {
         name: network.name.clone(),
         driver: if network.config_only { String::new() } else { network.driver.clone() },
-        scope: is_swarms(network).then(|| network.scope.clone()),
+        scope: is_swarm_scoped(network).then(|| network.scope.clone()),
         attachable: network.attachable,
         config_only: network.config_only.then_some(true),
         labels: network.labels.clone(),
@@ -64,9 +64,9 @@ pub(super) fn request(network: &Network, here: &Here) -> CreateRequest {
         return CreateRequest { config_from: Some(Some(network.config_from.clone())), ..base };
     }
     let mut options = network.options.clone().unwrap_or_default();
-    let is_taken = held(network, here).is_some();
-    options.retain(|name, _| !(NOTES.contains(&name.as_str()) || is_taken && name == BRIDGE_OPTION));
-    let pools = network.ipam.config.iter().flatten().map(|given| pool(network, given));
+    let is_taken = conflicting_bridge(network, here).is_some();
+    options.retain(|name, _| !(IMPLICIT_OPTIONS.contains(&name.as_str()) || is_taken && name == BRIDGE_OPTION));
+    let pools = network.ipam.config.iter().flatten().map(|given| to_ipam_config(network, given));
     CreateRequest {
         enable_ipv4: network.enable_ipv4,
         enable_ipv6: Some(Some(network.enable_ipv6)),
@@ -78,7 +78,7 @@ pub(super) fn request(network: &Network, here: &Here) -> CreateRequest {
 }
 
 /// On an overlay, IPv6 addresses follow from the others: there is nothing to say of them but the subnet.
-fn pool(network: &Network, given: &IpamConfig) -> IpamConfig {
+fn to_ipam_config(network: &Network, given: &IpamConfig) -> IpamConfig {
     let is_ipv6 = given.subnet.as_ref().is_some_and(|subnet| subnet.contains(':'));
     match is_ipv6 && network.driver == "overlay" {
         true => IpamConfig { subnet: given.subnet.clone(), ..IpamConfig::default() },

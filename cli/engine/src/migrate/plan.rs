@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use skep_common::names::is_id;
 use skep_image::Reference;
 
-use super::inventory::{Here, Image, There};
+use super::inventory::{DockerInventory, Image, LocalInventory};
 use super::{containers, networks};
 use crate::containers::CreateContainer;
 use crate::docker::blob::BlobSpec;
@@ -23,7 +23,7 @@ use crate::error::{Error, Result};
 
 /// Images requested in one batch. Their shared layers are transferred once, and an interruption loses at most one
 /// batch.
-const IMAGES_AT_ONCE: usize = 16;
+const IMAGE_BATCH_SIZE: usize = 16;
 
 /// The label of a volume whose name docker has made up.
 const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
@@ -66,7 +66,7 @@ impl Part {
 
 /// How volumes are migrated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum VolumeWay {
+pub enum VolumeMode {
     /// Their files are copied.
     #[default]
     Copy,
@@ -74,7 +74,11 @@ pub enum VolumeWay {
     Reference,
 }
 
-impl VolumeWay {
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `VolumeMode`")]
+pub type VolumeWay = VolumeMode;
+
+impl VolumeMode {
     /// From its word.
     ///
     /// # Errors
@@ -90,16 +94,20 @@ impl VolumeWay {
 
 /// What to migrate, and how.
 #[derive(Debug, Clone, Default)]
-pub struct Wishes {
+pub struct MigrationOptions {
     /// These parts; none: all.
     pub only: Vec<Part>,
     /// How volumes come.
-    pub volumes: VolumeWay,
+    pub volumes: VolumeMode,
     /// Volumes are copied while containers of docker's write into them.
     pub live: bool,
     /// What docker does not run any more is started here.
     pub start: bool,
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `MigrationOptions`")]
+pub type Wishes = MigrationOptions;
 
 /// The kind of a Docker object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -140,7 +148,7 @@ impl Kind {
 
 /// The planned action for a Docker object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum MigrationAction {
     /// It is made here.
     Comes,
     /// It is here.
@@ -149,7 +157,11 @@ pub enum Fate {
     Stays,
 }
 
-impl Fate {
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `MigrationAction`")]
+pub type Fate = MigrationAction;
+
+impl MigrationAction {
     /// What it is called.
     pub fn word(self) -> &'static str {
         match self {
@@ -168,7 +180,7 @@ pub struct Item {
     /// What docker calls it.
     pub name: String,
     /// What becomes of it.
-    pub fate: Fate,
+    pub fate: MigrationAction,
     /// A note for the user. For an object that is not migrated: why, and what to do.
     pub note: String,
     pub(super) work: Option<Work>,
@@ -184,9 +196,9 @@ pub(super) enum Work {
     /// A volume whose files are elsewhere.
     Volume(Box<volume::CreateRequest>),
     /// A volume with files that are copied.
-    Files(Files),
+    Files(VolumeCopy),
     Network(Box<network::CreateRequest>),
-    Container(Making),
+    Container(ContainerCreation),
     /// The start of a container that is here.
     Start,
     Config(Box<BlobSpec>),
@@ -197,7 +209,7 @@ pub(super) enum Work {
 
 /// A volume that is copied.
 #[derive(Debug)]
-pub(super) struct Files {
+pub(super) struct VolumeCopy {
     pub(super) from: PathBuf,
     pub(super) labels: BTreeMap<String, String>,
     pub(super) anonymous: bool,
@@ -205,7 +217,7 @@ pub(super) struct Files {
 
 /// A container that is made.
 #[derive(Debug)]
-pub(super) struct Making {
+pub(super) struct ContainerCreation {
     pub(super) request: Box<CreateContainer>,
     /// Its image, whatever that is called here.
     pub(super) image: Image,
@@ -227,10 +239,10 @@ impl Plan {
     pub fn steps(&self) -> Vec<Vec<&Item>> {
         let mut steps: Vec<Vec<&Item>> = Vec::new();
         let is_image = |item: &Item| matches!(item.work, Some(Work::Image(..)));
-        for item in self.items.iter().filter(|item| item.fate == Fate::Comes) {
+        for item in self.items.iter().filter(|item| item.fate == MigrationAction::Comes) {
             match steps.last_mut() {
                 Some(step)
-                    if step.len() < IMAGES_AT_ONCE && is_image(item) && step.iter().all(|other| is_image(other)) =>
+                    if step.len() < IMAGE_BATCH_SIZE && is_image(item) && step.iter().all(|other| is_image(other)) =>
                 {
                     step.push(item);
                 }
@@ -241,11 +253,11 @@ impl Plan {
     }
 
     /// Marks the containers for which `refuse` returns a reason as not migrated.
-    pub(super) fn refused_by(mut self, refuse: impl Fn(&CreateContainer) -> Option<String>) -> Self {
+    pub(super) fn reject_containers(mut self, refuse: impl Fn(&CreateContainer) -> Option<String>) -> Self {
         for item in &mut self.items {
             let Some(Work::Container(making)) = &item.work else { continue };
             if let Some(reason) = refuse(&making.request) {
-                *item = Item::stays(item.kind, &item.name, reason);
+                *item = Item::not_migrated(item.kind, &item.name, reason);
             }
         }
         self
@@ -254,121 +266,131 @@ impl Plan {
 
 impl Item {
     /// An item that is only reported and needs no work.
-    pub fn told(kind: Kind, name: &str, fate: Fate, note: &str) -> Self {
+    pub fn without_work(kind: Kind, name: &str, fate: MigrationAction, note: &str) -> Self {
         Self { kind, name: name.to_owned(), fate, note: note.to_owned(), work: None }
     }
 
-    pub(super) fn here(kind: Kind, name: &str) -> Self {
-        Self::told(kind, name, Fate::Here, "")
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `without_work`")]
+    pub fn told(kind: Kind, name: &str, fate: MigrationAction, note: &str) -> Self {
+        Self::without_work(kind, name, fate, note)
     }
 
-    pub(super) fn stays(kind: Kind, name: &str, reason: impl Into<String>) -> Self {
-        Self::told(kind, name, Fate::Stays, "").noting(reason)
+    pub(super) fn already_present(kind: Kind, name: &str) -> Self {
+        Self::without_work(kind, name, MigrationAction::Here, "")
     }
 
-    pub(super) fn comes(kind: Kind, name: &str, work: Work) -> Self {
-        Self { work: Some(work), ..Self::told(kind, name, Fate::Comes, "") }
+    pub(super) fn not_migrated(kind: Kind, name: &str, reason: impl Into<String>) -> Self {
+        Self::without_work(kind, name, MigrationAction::Stays, "").with_note(reason)
     }
 
-    pub(super) fn noting(self, note: impl Into<String>) -> Self {
+    pub(super) fn to_create(kind: Kind, name: &str, work: Work) -> Self {
+        Self { work: Some(work), ..Self::without_work(kind, name, MigrationAction::Comes, "") }
+    }
+
+    pub(super) fn with_note(self, note: impl Into<String>) -> Self {
         Self { note: note.into(), ..self }
     }
 }
 
 /// What becomes of everything that `there` has.
-pub(super) fn plan(there: &There, here: &Here, wishes: &Wishes) -> Plan {
+pub(super) fn plan(there: &DockerInventory, here: &LocalInventory, wishes: &MigrationOptions) -> Plan {
     let mut planner = Planner { there, here, wishes, items: Vec::new() };
     let is_wished = |part| wishes.only.is_empty() || wishes.only.contains(&part);
     if is_wished(Part::Images) {
-        planner.items.extend(there.images.iter().map(|image| planner.image(image)).collect::<Vec<_>>());
+        planner.items.extend(there.images.iter().map(|image| planner.plan_image(image)).collect::<Vec<_>>());
     }
     if is_wished(Part::Volumes) {
-        planner.items.extend(there.volumes.iter().map(|volume| planner.volume(volume)).collect::<Vec<_>>());
+        planner.items.extend(there.volumes.iter().map(|volume| planner.plan_volume(volume)).collect::<Vec<_>>());
     }
     if is_wished(Part::Networks) {
-        let own =
-            there.networks.iter().filter(|network| !networks::is_builtin(network) && !networks::is_swarms(network));
+        let own = there
+            .networks
+            .iter()
+            .filter(|network| !networks::is_builtin(network) && !networks::is_swarm_scoped(network));
         // Others may take their settings from them.
         let (settings, others): (Vec<&Network>, Vec<&Network>) = own.partition(|network| network.config_only);
-        planner
-            .items
-            .extend(settings.into_iter().chain(others).map(|network| planner.network(network)).collect::<Vec<_>>());
+        planner.items.extend(
+            settings.into_iter().chain(others).map(|network| planner.plan_network(network)).collect::<Vec<_>>(),
+        );
     }
     if is_wished(Part::Swarm) {
-        planner.shared();
+        planner.plan_swarm_resources();
     }
     if is_wished(Part::Containers) {
-        for container in containers::in_order(there) {
-            let item = planner.container(container);
+        for container in containers::in_dependency_order(there) {
+            let item = planner.plan_container(container);
             planner.items.push(item);
         }
     }
     if is_wished(Part::Swarm) {
-        planner.services();
+        planner.plan_services();
     }
     Plan { items: planner.items }
 }
 
 /// A plan that is being made.
 pub(super) struct Planner<'a> {
-    pub(super) there: &'a There,
-    pub(super) here: &'a Here,
-    pub(super) wishes: &'a Wishes,
+    pub(super) there: &'a DockerInventory,
+    pub(super) here: &'a LocalInventory,
+    pub(super) wishes: &'a MigrationOptions,
     pub(super) items: Vec<Item>,
 }
 
 impl Planner<'_> {
     /// Whether an object exists locally or will be migrated; `is_here` if it is not part of the plan.
-    fn has(&self, kind: Kind, name: &str, is_here: bool) -> bool {
+    fn will_exist(&self, kind: Kind, name: &str, is_here: bool) -> bool {
         let planned = self.items.iter().find(|item| item.kind == kind && item.name == name);
-        planned.map_or(is_here, |item| item.fate != Fate::Stays)
+        planned.map_or(is_here, |item| item.fate != MigrationAction::Stays)
     }
 
     /// The first of these volumes that docker has, and that would not be here.
     pub(super) fn missing_volume<'v>(&self, mut names: impl Iterator<Item = &'v str>) -> Option<&'v str> {
         let is_theirs = |name: &str| self.there.volumes.iter().any(|volume| volume.name == name);
-        names.find(|name| is_theirs(name) && !self.has(Kind::Volume, name, self.here.volumes.contains_key(*name)))
+        names
+            .find(|name| is_theirs(name) && !self.will_exist(Kind::Volume, name, self.here.volumes.contains_key(*name)))
     }
 
     pub(super) fn has_network(&self, name: &str) -> bool {
-        self.has(Kind::Network, name, self.here.networks.iter().any(|network| network.name == name))
+        self.will_exist(Kind::Network, name, self.here.networks.iter().any(|network| network.name == name))
     }
 
-    fn image(&self, image: &Image) -> Item {
-        let (shown, ours) = (image.shown(), &self.here.images);
-        let is_taken = |name: &Reference| ours.iter().any(|other| other.names.contains(name) && !other.is(image));
+    fn plan_image(&self, image: &Image) -> Item {
+        let (shown, ours) = (image.display_name(), &self.here.images);
+        let is_taken =
+            |name: &Reference| ours.iter().any(|other| other.names.contains(name) && !other.is_same_image(image));
         let (taken, free): (Vec<Reference>, Vec<Reference>) = image.names.iter().cloned().partition(is_taken);
         let is_used = self.there.containers.iter().any(|container| image.ids.contains(&container.image));
-        let item = match ours.iter().find(|other| other.is(image)) {
+        let item = match ours.iter().find(|other| other.is_same_image(image)) {
             Some(found) => {
                 let new: Vec<Reference> = free.into_iter().filter(|name| !found.names.contains(name)).collect();
                 match new.is_empty() {
-                    true => Item::here(Kind::Image, &shown),
+                    true => Item::already_present(Kind::Image, &shown),
                     false => {
                         let id = found.ids.first().cloned().unwrap_or_default();
-                        Item::comes(Kind::Image, &shown, Work::Names(id, new))
+                        Item::to_create(Kind::Image, &shown, Work::Names(id, new))
                     }
                 }
             }
             None if image.names.is_empty() && !is_used => {
-                return Item::stays(Kind::Image, &shown, "it has no name, and no container uses it");
+                return Item::not_migrated(Kind::Image, &shown, "it has no name, and no container uses it");
             }
             None => {
                 let named: Vec<String> = image.names.iter().map(Reference::familiar).collect();
                 let asked = if named.is_empty() { vec![shown.clone()] } else { named };
-                Item::comes(Kind::Image, &shown, Work::Image(asked, free))
+                Item::to_create(Kind::Image, &shown, Work::Image(asked, free))
             }
         };
         match taken.as_slice() {
             [] => item,
             names => {
                 let names = names.iter().map(Reference::familiar).collect::<Vec<_>>().join(", ");
-                item.noting(format!("another image is called {names} here, and keeps the name"))
+                item.with_note(format!("another image is called {names} here, and keeps the name"))
             }
         }
     }
 
-    fn volume(&self, volume: &Volume) -> Item {
+    fn plan_volume(&self, volume: &Volume) -> Item {
         let (name, kind) = (volume.name.as_str(), Kind::Volume);
         let labels = volume.labels.clone().unwrap_or_default();
         let options = volume.options.clone().unwrap_or_default();
@@ -376,18 +398,18 @@ impl Planner<'_> {
         let mut users =
             self.there.containers.iter().filter(|other| containers::volumes(other).any(|used| used == name));
         if self.here.volumes.contains_key(name) {
-            return Item::here(kind, name);
+            return Item::already_present(kind, name);
         }
         if volume.driver != "local" {
             let driver = &volume.driver;
-            return Item::stays(
+            return Item::not_migrated(
                 kind,
                 name,
                 format!("it uses the volume driver {driver}: skep does not support volume drivers"),
             );
         }
         if anonymous && users.clone().next().is_none() {
-            return Item::stays(kind, name, "it has no name, and no container uses it");
+            return Item::not_migrated(kind, name, "it has no name, and no container uses it");
         }
         let request = |options| {
             let name = Some(name.to_owned());
@@ -399,88 +421,97 @@ impl Planner<'_> {
             }))
         };
         if !options.is_empty() {
-            return Item::comes(kind, name, request(options));
+            return Item::to_create(kind, name, request(options));
         }
         let place = &volume.mountpoint;
         if !self.here.directories.contains(place) {
-            return Item::stays(
+            return Item::not_migrated(
                 kind,
                 name,
                 format!("its files are at {place}, which is not a directory that skep can access"),
             );
         }
-        if self.wishes.volumes == VolumeWay::Reference {
+        if self.wishes.volumes == VolumeMode::Reference {
             let options = [("type", "none"), ("o", "bind"), ("device", place.as_str())];
             let options = options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-            return Item::comes(kind, name, request(options)).noting(format!("its files stay at {place}"));
+            return Item::to_create(kind, name, request(options)).with_note(format!("its files stay at {place}"));
         }
         match users.find(|container| container.state.running) {
             Some(user) if !self.wishes.live => {
-                let (user, stop) = (containers::name(user), containers::how_to_stop(user));
+                let (user, stop) = (containers::name(user), containers::stop_command(user));
                 let words = format!("container {user} writes into it: {stop}, or copy it as it is with --live");
-                Item::stays(kind, name, words)
+                Item::not_migrated(kind, name, words)
             }
-            _ => Item::comes(kind, name, Work::Files(Files { from: PathBuf::from(place), labels, anonymous })),
+            _ => Item::to_create(kind, name, Work::Files(VolumeCopy { from: PathBuf::from(place), labels, anonymous })),
         }
     }
 
-    pub(super) fn network(&self, network: &Network) -> Item {
+    pub(super) fn plan_network(&self, network: &Network) -> Item {
         let (name, kind) = (network.name.as_str(), Kind::Network);
         if self.here.networks.iter().any(|other| other.name == name) {
-            return Item::here(kind, name);
+            return Item::already_present(kind, name);
         }
-        if !networks::is_known(network) {
+        if !networks::is_supported(network) {
             let driver = &network.driver;
             let words = format!("its driver is {driver}: skep has bridge, macvlan, ipvlan and overlay");
-            return Item::stays(kind, name, words);
+            return Item::not_migrated(kind, name, words);
         }
-        let overlapping = networks::overlapping(network, self.here).filter(|_| !networks::is_swarms(network));
+        let overlapping = networks::overlapping(network, self.here).filter(|_| !networks::is_swarm_scoped(network));
         if let Some((other, subnet)) = overlapping {
             let words = format!(
                 "its subnet overlaps with network {other} ({subnet}): create it with another subnet using skep \
                  network create, and its containers will be attached to that"
             );
-            return Item::stays(kind, name, words);
+            return Item::not_migrated(kind, name, words);
         }
-        let item = Item::comes(kind, name, Work::Network(Box::new(networks::request(network, self.here))));
-        match networks::held(network, self.here) {
-            Some(bridge) => item.noting(format!(
+        let item =
+            Item::to_create(kind, name, Work::Network(Box::new(networks::to_create_request(network, self.here))));
+        match networks::conflicting_bridge(network, self.here) {
+            Some(bridge) => item.with_note(format!(
                 "docker has the same addresses at {bridge}: docker network rm {name} before a container is started on it here"
             )),
             None => item,
         }
     }
 
-    fn container(&self, container: &Container) -> Item {
+    fn plan_container(&self, container: &Container) -> Item {
         let (name, kind) = (containers::name(container), Kind::Container);
         let (starts, reason) = self.may_start(container);
         match self.here.containers.get(name).map(String::as_str) {
             Some("created") if starts => {
-                return Item::comes(kind, name, Work::Start).noting("it is here, and is started");
+                return Item::to_create(kind, name, Work::Start).with_note("it is here, and is started");
             }
-            Some("created") => return Item::here(kind, name).noting(reason),
-            Some(_) => return Item::here(kind, name),
+            Some("created") => return Item::already_present(kind, name).with_note(reason),
+            Some(_) => return Item::already_present(kind, name),
             None => {}
         }
         let image = self.there.images.iter().find(|image| image.ids.contains(&container.image)).cloned();
         let image = image.unwrap_or_else(|| Image { ids: vec![container.image.clone()], names: Vec::new() });
-        if !self.has(Kind::Image, &image.shown(), self.here.images.iter().any(|other| other.is(&image))) {
+        if !self.will_exist(
+            Kind::Image,
+            &image.display_name(),
+            self.here.images.iter().any(|other| other.is_same_image(&image)),
+        ) {
             let words = format!("its image {} is missing and will not be migrated", container.config.image);
-            return Item::stays(kind, name, words);
+            return Item::not_migrated(kind, name, words);
         }
         if let Some(volume) = self.missing_volume(containers::volumes(container)) {
-            return Item::stays(kind, name, format!("its volume {volume} is missing and will not be migrated"));
+            return Item::not_migrated(kind, name, format!("its volume {volume} is missing and will not be migrated"));
         }
         if let Some(network) = containers::networks(container).find(|network| !self.has_network(network)) {
-            return Item::stays(kind, name, format!("its network {network} is missing and will not be migrated"));
+            return Item::not_migrated(
+                kind,
+                name,
+                format!("its network {network} is missing and will not be migrated"),
+            );
         }
-        let making = Making {
-            request: Box::new(containers::request(container, self.there)),
+        let making = ContainerCreation {
+            request: Box::new(containers::to_create_request(container, self.there)),
             image,
             volumes: containers::volumes(container).map(str::to_owned).collect(),
             starts,
         };
-        Item::comes(kind, name, Work::Container(making)).noting(reason)
+        Item::to_create(kind, name, Work::Container(making)).with_note(reason)
     }
 
     /// Whether to start a container locally, and the reason if a requested start is skipped. Two instances would share
@@ -496,7 +527,7 @@ impl Planner<'_> {
             let then = if has_copies { "run this again".to_owned() } else { format!("skep start {name}") };
             return (false, format!("docker runs it: docker stop {name}, then {then}"));
         }
-        if let Some(reason) = containers::volumes(container).find_map(|volume| self.still_used(volume)) {
+        if let Some(reason) = containers::volumes(container).find_map(|volume| self.volume_in_use_reason(volume)) {
             return (false, reason);
         }
         if let Some(volume) = containers::volumes(container).find(|volume| self.is_outdated(volume)) {
@@ -508,7 +539,7 @@ impl Planner<'_> {
         }
         let is_held = |name: &&str| {
             let mut own = self.there.networks.iter().filter(|network| network.name == *name);
-            own.any(|network| networks::held(network, self.here).is_some())
+            own.any(|network| networks::conflicting_bridge(network, self.here).is_some())
         };
         match containers::networks(container).find(is_held) {
             Some(network) => {
@@ -522,15 +553,15 @@ impl Planner<'_> {
     fn is_copied(&self, volume: &str) -> bool {
         let has_options = |known: &Volume| known.options.as_ref().is_some_and(|options| !options.is_empty());
         let is_elsewhere = self.there.volumes.iter().any(|known| known.name == volume && has_options(known));
-        let is_to_be = self.wishes.volumes == VolumeWay::Copy && !is_elsewhere;
+        let is_to_be = self.wishes.volumes == VolumeMode::Copy && !is_elsewhere;
         self.here.volumes.get(volume).map_or(is_to_be, Option::is_some)
     }
 
     /// Why nothing is started on the copy of a volume, if a container that docker runs goes on with the original.
-    pub(super) fn still_used(&self, volume: &str) -> Option<String> {
+    pub(super) fn volume_in_use_reason(&self, volume: &str) -> Option<String> {
         let is_user = |other: &&Container| other.state.running && containers::volumes(other).any(|used| used == volume);
         let user = self.there.containers.iter().find(is_user).filter(|_| self.is_copied(volume))?;
-        let (user, stop) = (containers::name(user), containers::how_to_stop(user));
+        let (user, stop) = (containers::name(user), containers::stop_command(user));
         Some(format!("docker runs {user}, which uses volume {volume}: {stop}, then run this again"))
     }
 
@@ -539,6 +570,6 @@ impl Planner<'_> {
         let Some(copied) = self.here.volumes.get(volume).copied().flatten() else { return false };
         let is_user = |container: &&Container| containers::volumes(container).any(|used| used == volume);
         let mut users = self.there.containers.iter().filter(is_user);
-        users.any(|container| containers::ended(container).is_some_and(|ended| ended > copied))
+        users.any(|container| containers::finished_at(container).is_some_and(|ended| ended > copied))
     }
 }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::inventory::{OurSwarm, TheirSwarm};
+use super::inventory::{DockerSwarmInventory, LocalSwarmInventory};
 use super::networks;
-use super::plan::{Fate, Item, Kind, Planner, Work};
+use super::plan::{Item, Kind, MigrationAction, Planner, Work};
 use crate::docker::blob::{Blob, BlobSpec};
 use crate::docker::node::Node;
 use crate::docker::service::{FileReference, NetworkAttachmentConfig, Service, ServiceSpec};
@@ -16,98 +16,100 @@ const NO_MANAGER: &str = "this node is not a swarm manager: run skep swarm init 
 
 impl Planner<'_> {
     /// Plans what services depend on: networks, configs, secrets and node labels.
-    pub(super) fn shared(&mut self) {
+    pub(super) fn plan_swarm_resources(&mut self) {
         let (there, here) = (self.there, self.here);
-        let of_swarm = there.networks.iter().filter(|network| networks::is_swarms(network));
+        let of_swarm = there.networks.iter().filter(|network| networks::is_swarm_scoped(network));
         for network in of_swarm.filter(|network| !networks::is_builtin(network)) {
             let item = match &there.swarm {
-                Some(_) => self.network(network),
-                None => Item::stays(
+                Some(_) => self.plan_network(network),
+                None => Item::not_migrated(
                     Kind::Network,
                     &network.name,
                     "it belongs to the swarm: run this on one of its managers",
                 ),
             };
-            self.settle(item);
+            self.push_swarm_item(item);
         }
-        let (empty, none) = (OurSwarm::default(), TheirSwarm::default());
+        let (empty, none) = (LocalSwarmInventory::default(), DockerSwarmInventory::default());
         let ours = here.swarm.as_ref().unwrap_or(&empty);
         let theirs = there.swarm.as_ref().unwrap_or(&none);
         for config in &theirs.configs {
-            self.settle(match ours.configs.contains(config.name()) {
-                true => Item::here(Kind::Config, config.name()),
-                false => Item::comes(Kind::Config, config.name(), Work::Config(Box::new(of_config(config)))),
+            self.push_swarm_item(match ours.configs.contains(config.name()) {
+                true => Item::already_present(Kind::Config, config.name()),
+                false => Item::to_create(Kind::Config, config.name(), Work::Config(Box::new(to_config_spec(config)))),
             });
         }
         for secret in &theirs.secrets {
-            self.settle(match ours.secrets.contains(secret.name()) {
-                true => Item::here(Kind::Secret, secret.name()),
-                false => Item::stays(Kind::Secret, secret.name(), how_to_make(secret)),
+            self.push_swarm_item(match ours.secrets.contains(secret.name()) {
+                true => Item::already_present(Kind::Secret, secret.name()),
+                false => Item::not_migrated(Kind::Secret, secret.name(), secret_create_hint(secret)),
             });
         }
         for node in &theirs.nodes {
-            if let Some(item) = labels(node, ours) {
-                self.settle(item);
+            if let Some(item) = plan_node_labels(node, ours) {
+                self.push_swarm_item(item);
             }
         }
     }
 
     /// Services: last, as their tasks may start at once.
-    pub(super) fn services(&mut self) {
+    pub(super) fn plan_services(&mut self) {
         let there = self.there;
         for service in there.swarm.iter().flat_map(|swarm| &swarm.services) {
-            let item = self.service(service);
-            self.settle(item);
+            let item = self.plan_service(service);
+            self.push_swarm_item(item);
         }
     }
 
     /// Adds an item; without a local swarm, it is marked as not migrated.
-    fn settle(&mut self, item: Item) {
+    fn push_swarm_item(&mut self, item: Item) {
         self.items.push(match item.fate {
-            Fate::Comes if self.here.swarm.is_none() => Item::stays(item.kind, &item.name, NO_MANAGER),
+            MigrationAction::Comes if self.here.swarm.is_none() => {
+                Item::not_migrated(item.kind, &item.name, NO_MANAGER)
+            }
             _ => item,
         });
     }
 
-    fn service(&self, service: &Service) -> Item {
+    fn plan_service(&self, service: &Service) -> Item {
         let (name, kind) = (service.name(), Kind::Service);
         if self.here.swarm.as_ref().is_some_and(|ours| ours.services.contains(name)) {
-            return Item::here(kind, name);
+            return Item::already_present(kind, name);
         }
         let mut spec = service.spec.clone();
-        self.name_networks(&mut spec);
+        self.replace_network_ids(&mut spec);
         let container = spec.task_template.container_spec.get_or_insert_default();
         let secrets = container.secrets.iter_mut().flatten();
-        secrets.chain(container.configs.iter_mut().flatten()).for_each(by_name);
+        secrets.chain(container.configs.iter_mut().flatten()).for_each(clear_reference_ids);
         let mounts = container.mounts.iter().flatten().filter(|mount| mount.kind == "volume");
         // Others are on other nodes, or new each time.
         let is_theirs = |name: &String| self.there.volumes.iter().any(|volume| volume.name == *name);
         let volumes: Vec<String> = mounts.map(|mount| mount.source.clone()).filter(is_theirs).collect();
-        if let Some(reason) = self.lacks(&spec, &volumes) {
-            return Item::stays(kind, name, reason);
+        if let Some(reason) = self.missing_dependency(&spec, &volumes) {
+            return Item::not_migrated(kind, name, reason);
         }
         if let Some(volume) = volumes.iter().find(|volume| self.wishes.start && self.is_outdated(volume)) {
             let words = format!(
                 "docker has used volume {volume} since it was copied: skep volume rm {volume}, then run this again"
             );
-            return Item::stays(kind, name, words);
+            return Item::not_migrated(kind, name, words);
         }
-        let note = match self.replicas(service, &mut spec) {
+        let note = match self.plan_replicas(service, &mut spec) {
             Ok(note) => note,
-            Err(reason) => return Item::stays(kind, name, reason),
+            Err(reason) => return Item::not_migrated(kind, name, reason),
         };
         let mut used = volumes.iter().filter(|_| self.wishes.start);
-        if let Some(reason) = used.find_map(|volume| self.still_used(volume)) {
-            return Item::stays(kind, name, reason);
+        if let Some(reason) = used.find_map(|volume| self.volume_in_use_reason(volume)) {
+            return Item::not_migrated(kind, name, reason);
         }
         match services::check(&spec) {
-            Ok(()) => Item::comes(kind, name, Work::Service(Box::new(spec), volumes)).noting(note),
-            Err(error) => Item::stays(kind, name, chain_of(&error)),
+            Ok(()) => Item::to_create(kind, name, Work::Service(Box::new(spec), volumes)).with_note(note),
+            Err(error) => Item::not_migrated(kind, name, chain_of(&error)),
         }
     }
 
     /// Networks have other ids here.
-    fn name_networks(&self, spec: &mut ServiceSpec) {
+    fn replace_network_ids(&self, spec: &mut ServiceSpec) {
         let attachments = spec.task_template.networks.iter_mut().flatten();
         let attachments = attachments.chain(spec.networks.iter_mut().flatten());
         for NetworkAttachmentConfig { target, .. } in attachments {
@@ -119,7 +121,7 @@ impl Planner<'_> {
     }
 
     /// What a service needs and would not have.
-    fn lacks(&self, spec: &ServiceSpec, volumes: &[String]) -> Option<String> {
+    fn missing_dependency(&self, spec: &ServiceSpec, volumes: &[String]) -> Option<String> {
         let missing = |what: &str, name: &str| format!("its {what} {name} is missing and will not be migrated");
         let attachments = spec.task_template.networks.iter().chain(&spec.networks).flatten();
         let mut networks = attachments.filter_map(|attachment| attachment.target.as_deref());
@@ -142,15 +144,15 @@ impl Planner<'_> {
     ///
     /// # Errors
     /// The service cannot be scaled to zero.
-    fn replicas(&self, service: &Service, spec: &mut ServiceSpec) -> Result<String, String> {
+    fn plan_replicas(&self, service: &Service, spec: &mut ServiceSpec) -> Result<String, String> {
         let name = service.name();
         let runs = service.service_status.as_ref().is_some_and(|status| status.running_tasks > 0);
         if spec.mode.is_job() {
-            return Err(how_to_repeat(name, spec));
+            return Err(job_rerun_hint(name, spec));
         }
         let Some(mode) = &mut spec.mode.replicated else {
             return match self.wishes.start {
-                true if runs => Err(how_to_replace(name)),
+                true if runs => Err(global_service_hint(name)),
                 true => Ok(String::new()),
                 false => Err("its tasks would start at once: add --start".to_owned()),
             };
@@ -169,16 +171,16 @@ impl Planner<'_> {
 }
 
 /// Secrets and configs have other ids here.
-fn by_name(reference: &mut FileReference) {
+fn clear_reference_ids(reference: &mut FileReference) {
     (reference.secret_id, reference.config_id) = (None, None);
 }
 
-fn of_config(config: &Blob) -> BlobSpec {
+fn to_config_spec(config: &Blob) -> BlobSpec {
     BlobSpec { driver: None, ..config.spec.clone() }
 }
 
 /// The command that makes a secret of which docker shows everything but the content.
-fn how_to_make(secret: &Blob) -> String {
+fn secret_create_hint(secret: &Blob) -> String {
     let labels = secret.spec.labels.iter().flatten().map(|(key, value)| format!("--label '{key}={value}' "));
     let driver = secret.spec.templating.as_ref().and_then(|driver| driver.name.as_ref());
     let driver = driver.map(|name| format!("--template-driver {name} ")).unwrap_or_default();
@@ -187,7 +189,7 @@ fn how_to_make(secret: &Blob) -> String {
 }
 
 /// The command that does a job once more.
-fn how_to_repeat(name: &str, spec: &ServiceSpec) -> String {
+fn job_rerun_hint(name: &str, spec: &ServiceSpec) -> String {
     let mode = if spec.mode.global_job.is_some() { "global-job" } else { "replicated-job" };
     let container = spec.task_template.container_spec.as_ref();
     let image = container.and_then(|container| container.image.as_deref()).unwrap_or("IMAGE");
@@ -198,7 +200,7 @@ fn how_to_repeat(name: &str, spec: &ServiceSpec) -> String {
 }
 
 /// The commands by which a service that is on every node moves: docker ends its tasks, and it comes without any.
-fn how_to_replace(name: &str) -> String {
+fn global_service_hint(name: &str) -> String {
     const NOWHERE: &str = "node.role==none";
     format!(
         "docker runs it: docker service update --constraint-add {NOWHERE} {name}, run this again, then skep service update \
@@ -207,11 +209,11 @@ fn how_to_replace(name: &str) -> String {
 }
 
 /// The labels that a node of docker's has been given, if there are any.
-fn labels(node: &Node, ours: &OurSwarm) -> Option<Item> {
+fn plan_node_labels(node: &Node, ours: &LocalSwarmInventory) -> Option<Item> {
     let given: BTreeMap<String, String> = node.spec.labels.clone().filter(|labels| !labels.is_empty())?;
     let name = node.hostname();
     let Some(found) = ours.nodes.iter().find(|other| other.hostname() == name) else {
-        return Some(Item::stays(
+        return Some(Item::not_migrated(
             Kind::Node,
             name,
             "it has labels, and is not in this swarm: skep swarm join, then run this again",
@@ -220,10 +222,11 @@ fn labels(node: &Node, ours: &OurSwarm) -> Option<Item> {
     let has =
         |(key, value): (&String, &String)| found.spec.labels.as_ref().and_then(|labels| labels.get(key)) == Some(value);
     Some(match given.iter().all(has) {
-        true => Item::here(Kind::Node, name),
+        true => Item::already_present(Kind::Node, name),
         false => {
             let shown: Vec<String> = given.iter().map(|(key, value)| format!("{key}={value}")).collect();
-            Item::comes(Kind::Node, name, Work::Labels(given)).noting(format!("gets labels: {}", shown.join(", ")))
+            Item::to_create(Kind::Node, name, Work::Labels(given))
+                .with_note(format!("gets labels: {}", shown.join(", ")))
         }
     })
 }

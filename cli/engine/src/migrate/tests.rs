@@ -7,8 +7,10 @@ use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use skep_runtime::Roots;
 
-use super::inventory::{Here, Image, OurSwarm, TheirSwarm, There, bridge};
-use super::plan::{Fate, Item, Kind, Part, Plan, VolumeWay, Wishes, Work, plan};
+use super::inventory::{
+    DockerInventory, DockerSwarmInventory, Image, LocalInventory, LocalSwarmInventory, bridge_name,
+};
+use super::plan::{Item, Kind, MigrationAction, MigrationOptions, Part, Plan, VolumeMode, Work, plan};
 use super::{containers, networks};
 use crate::containers::CreateContainer;
 use crate::docker::container::Container;
@@ -26,13 +28,13 @@ fn read<T: DeserializeOwned>(text: &str) -> T {
 }
 
 /// A docker with four containers, of which two run.
-fn there() -> There {
+fn there() -> DockerInventory {
     let volumes: List = answer!("volume-list");
     let images = [Image {
         ids: vec!["sha256:5b27e7e646b359b6e085ffb1cc273118af402dfb26db2731d0dd5a9a15baf288".to_owned()],
         names: vec!["bb:1".parse().unwrap()],
     }];
-    There {
+    DockerInventory {
         machine: "host1".to_owned(),
         images: images.into(),
         volumes: volumes.volumes,
@@ -48,16 +50,19 @@ fn there() -> There {
 }
 
 /// A node on the same machine, without anything.
-fn empty(there: &There) -> Here {
-    Here { directories: there.volumes.iter().map(|volume| volume.mountpoint.clone()).collect(), ..Here::default() }
+fn empty(there: &DockerInventory) -> LocalInventory {
+    LocalInventory {
+        directories: there.volumes.iter().map(|volume| volume.mountpoint.clone()).collect(),
+        ..LocalInventory::default()
+    }
 }
 
 /// The things of a kind, as short as they can be told: `+` for what comes, `=` for what is here, `-` for what stays.
 fn told(plan: &Plan, kind: Kind) -> Vec<String> {
     let sign = |fate| match fate {
-        Fate::Comes => '+',
-        Fate::Here => '=',
-        Fate::Stays => '-',
+        MigrationAction::Comes => '+',
+        MigrationAction::Here => '=',
+        MigrationAction::Stays => '-',
     };
     let items = plan.items.iter().filter(|item| item.kind == kind);
     items.map(|item| format!("{}{}", sign(item.fate), item.name.chars().take(8).collect::<String>())).collect()
@@ -71,7 +76,7 @@ fn found<'a>(plan: &'a Plan, name: &str) -> &'a Item {
 fn what_is_written_into_stays_with_whoever_needs_it() {
     let there = there();
     let here = empty(&there);
-    let made = plan(&there, &here, &Wishes::default());
+    let made = plan(&there, &here, &MigrationOptions::default());
     assert_eq!(told(&made, Kind::Image), ["+bb:1"]);
     assert_eq!(told(&made, Kind::Volume), ["-vol1", "-7fc15f30", "-8a12163e", "+ffc13c02", "+76893102"]);
     assert_eq!(told(&made, Kind::Network), ["+mynet", "+plain"]);
@@ -79,36 +84,37 @@ fn what_is_written_into_stays_with_whoever_needs_it() {
     assert!(found(&made, "vol1").note.contains("docker stop c2"), "{}", found(&made, "vol1").note);
 
     let all = ["+c1", "+c2", "+c3", "+c4"];
-    let live = plan(&there, &here, &Wishes { live: true, ..Wishes::default() });
+    let live = plan(&there, &here, &MigrationOptions { live: true, ..MigrationOptions::default() });
     assert_eq!(told(&live, Kind::Container), all);
-    let wishes = Wishes { volumes: VolumeWay::Reference, ..Wishes::default() };
+    let wishes = MigrationOptions { volumes: VolumeMode::Reference, ..MigrationOptions::default() };
     let reference = plan(&there, &here, &wishes);
     assert_eq!(told(&reference, Kind::Container), all);
     let Some(Work::Volume(request)) = &found(&reference, "vol1").work else { panic!("vol1 is copied") };
     assert_eq!(request.driver_opts.as_ref().unwrap()["device"], "/var/lib/docker/volumes/vol1/_data");
 
     // Whose volumes were not asked for would begin with empty ones.
-    let wishes = Wishes { only: vec![Part::Images, Part::Containers], live: true, ..Wishes::default() };
+    let wishes =
+        MigrationOptions { only: vec![Part::Images, Part::Containers], live: true, ..MigrationOptions::default() };
     assert_eq!(told(&plan(&there, &here, &wishes), Kind::Container), ["-c1", "-c2", "-c3", "-c4"]);
 }
 
 #[test]
 fn what_is_here_stays_as_it_is() {
     let there = there();
-    let here = Here {
+    let here = LocalInventory {
         images: there.images.clone(),
         volumes: there.volumes.iter().map(|volume| (volume.name.clone(), None)).collect(),
         networks: there.networks.clone(),
         containers: ["c1", "c2", "c3", "c4"].map(|name| (name.to_owned(), "exited".to_owned())).into(),
         ..empty(&there)
     };
-    let made = plan(&there, &here, &Wishes { start: true, ..Wishes::default() });
-    assert!(made.items.iter().all(|item| item.fate == Fate::Here) && made.steps().is_empty(), "{made:?}");
+    let made = plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
+    assert!(made.items.iter().all(|item| item.fate == MigrationAction::Here) && made.steps().is_empty(), "{made:?}");
 
     // A run was killed between a container and its start.
     let containers = [("c3".to_owned(), "created".to_owned())].into();
-    let here = Here { containers, ..here };
-    let made = plan(&there, &here, &Wishes { start: true, ..Wishes::default() });
+    let here = LocalInventory { containers, ..here };
+    let made = plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
     assert!(matches!(found(&made, "c3").work, Some(Work::Start)));
     assert_eq!(told(&made, Kind::Container), ["+c1", "+c2", "+c3", "+c4"]);
 }
@@ -122,13 +128,13 @@ fn no_container_goes_on_from_files_that_docker_has_changed_since() {
         [(Some("2026-11-27T19:00:00Z"), false), (Some("2026-11-27T20:00:00Z"), true), (None, true)]
     {
         let copied = copied.map(|time| time.parse::<Timestamp>().unwrap());
-        let here = Here { volumes: [(volume.to_owned(), copied)].into(), ..empty(&there) };
-        let wishes = Wishes { start: true, live: true, ..Wishes::default() };
+        let here = LocalInventory { volumes: [(volume.to_owned(), copied)].into(), ..empty(&there) };
+        let wishes = MigrationOptions { start: true, live: true, ..MigrationOptions::default() };
         let made = plan(&there, &here, &wishes);
         let item = found(&made, "c4");
         let Some(Work::Container(making)) = &item.work else { panic!("{item:?}") };
         assert_eq!((making.starts, item.note.is_empty()), (is_started, is_started), "{}", item.note);
-        let here = Here { containers: [("c4".to_owned(), "created".to_owned())].into(), ..here };
+        let here = LocalInventory { containers: [("c4".to_owned(), "created".to_owned())].into(), ..here };
         let again = plan(&there, &here, &wishes);
         assert_eq!(matches!(found(&again, "c4").work, Some(Work::Start)), is_started);
         assert_eq!(found(&again, "c4").note.contains(&format!("skep rm c4, skep volume rm {volume}")), !is_started);
@@ -143,8 +149,8 @@ fn no_container_is_started_on_a_copy_while_docker_uses_the_original() {
     let mut user: Container = answer!("container-inspect-c4");
     (user.id, user.name, user.state.running) = ("c5".to_owned(), "/c5".to_owned(), true);
     there.containers.push(user);
-    for (volumes, is_started) in [(VolumeWay::Copy, false), (VolumeWay::Reference, true)] {
-        let wishes = Wishes { volumes, live: true, start: true, ..Wishes::default() };
+    for (volumes, is_started) in [(VolumeMode::Copy, false), (VolumeMode::Reference, true)] {
+        let wishes = MigrationOptions { volumes, live: true, start: true, ..MigrationOptions::default() };
         let made = plan(&there, &empty(&there), &wishes);
         let item = found(&made, "c4");
         let Some(Work::Container(making)) = &item.work else { panic!("{item:?}") };
@@ -159,22 +165,28 @@ fn an_image_keeps_the_names_that_are_free() {
         ids: vec![id.to_owned()],
         names: names.iter().map(|name| name.parse().unwrap()).collect(),
     };
-    let there =
-        There { images: vec![image("1", &["a:1", "a:2"]), image("2", &["b:1"]), image("3", &[])], ..There::default() };
-    let here = Here { images: vec![image("1", &["a:1"]), image("4", &["b:1"])], ..Here::default() };
-    let made = plan(&there, &here, &Wishes::default());
+    let there = DockerInventory {
+        images: vec![image("1", &["a:1", "a:2"]), image("2", &["b:1"]), image("3", &[])],
+        ..DockerInventory::default()
+    };
+    let here = LocalInventory { images: vec![image("1", &["a:1"]), image("4", &["b:1"])], ..LocalInventory::default() };
+    let made = plan(&there, &here, &MigrationOptions::default());
     let [more, other, nameless] = &made.items[..] else { panic!("{made:?}") };
     assert!(matches!(&more.work, Some(Work::Names(id, names)) if id == "1" && names[0].familiar() == "a:2"));
     assert!(matches!(&other.work, Some(Work::Image(asked, names)) if *asked == ["b:1"] && names.is_empty()));
     assert!(other.note.contains("another image is called b:1"), "{}", other.note);
-    assert_eq!(nameless.fate, Fate::Stays);
+    assert_eq!(nameless.fate, MigrationAction::Stays);
 
     let many = (0..20).map(|number| image(&number.to_string(), &[&format!("c:{number}")])).collect();
-    let steps: Vec<usize> = plan(&There { images: many, ..There::default() }, &Here::default(), &Wishes::default())
-        .steps()
-        .iter()
-        .map(Vec::len)
-        .collect();
+    let steps: Vec<usize> = plan(
+        &DockerInventory { images: many, ..DockerInventory::default() },
+        &LocalInventory::default(),
+        &MigrationOptions::default(),
+    )
+    .steps()
+    .iter()
+    .map(Vec::len)
+    .collect();
     assert_eq!(steps, [16, 4]);
 }
 
@@ -184,8 +196,8 @@ fn addresses_that_somebody_has_are_told() {
     let plain = there.networks.iter().find(|network| network.name == "plain").unwrap();
     let mut other = there.networks.iter().find(|network| network.name == "mynet").unwrap().clone();
     other.name = "ours".to_owned();
-    let here = Here { bridges: BTreeSet::from([bridge(plain)]), networks: vec![other], ..empty(&there) };
-    let made = plan(&there, &here, &Wishes { live: true, ..Wishes::default() });
+    let here = LocalInventory { bridges: BTreeSet::from([bridge_name(plain)]), networks: vec![other], ..empty(&there) };
+    let made = plan(&there, &here, &MigrationOptions { live: true, ..MigrationOptions::default() });
     assert!(found(&made, "plain").note.contains("docker network rm plain"));
     assert!(found(&made, "mynet").note.contains("its subnet overlaps with network ours (10.99.0.0/24)"));
     assert_eq!(told(&made, Kind::Container), ["+c1", "-c2", "+c3", "+c4"]);
@@ -198,7 +210,7 @@ fn a_container_is_asked_for_as_docker_has_it() {
     let [root, run_root] = ["root", "run"].map(|name| directory.path().join(name));
     let engine = Engine::new(Roots { root, run_root, ..Roots::default() });
     let requests: Vec<CreateContainer> =
-        there.containers.iter().map(|container| containers::request(container, &there)).collect();
+        there.containers.iter().map(|container| containers::to_create_request(container, &there)).collect();
     for request in &requests {
         engine.check_container(request).unwrap();
     }
@@ -233,31 +245,35 @@ fn containers_come_after_those_that_they_refer_to() {
         container("one", "4d", "default", &["/two:/one/two"]),
         container("two", "5e", "default", &["/one:/two/one"]),
     ];
-    let there = There { containers, ..There::default() };
-    let ordered: Vec<&str> = containers::in_order(&there).into_iter().map(containers::name).collect();
+    let there = DockerInventory { containers, ..DockerInventory::default() };
+    let ordered: Vec<&str> = containers::in_dependency_order(&there).into_iter().map(containers::name).collect();
     assert_eq!(ordered, ["db", "web", "proxy", "one", "two"]);
-    let web = containers::request(&there.containers[1], &there);
+    let web = containers::to_create_request(&there.containers[1], &there);
     assert_eq!(web.body.host_config.unwrap().network_mode, "container:db");
 }
 
 #[test]
 fn a_swarm_comes_without_its_secrets_and_waits() {
-    let swarm = TheirSwarm {
+    let swarm = DockerSwarmInventory {
         configs: read(r#"[{"ID":"a","Spec":{"Name":"c1","Labels":{},"Data":"aG9uZXk="}}]"#),
         secrets: read(r#"[{"ID":"b","Spec":{"Name":"s1","Labels":{"k":"v"}}}]"#),
         services: answer!("service-list-status"),
         nodes: answer!("node-list"),
     };
-    let mut there = There { networks: vec![answer!("network-inspect-app")], swarm: Some(swarm), ..There::default() };
-    let made = plan(&there, &Here::default(), &Wishes::default());
-    assert!(made.items.iter().all(|item| item.fate == Fate::Stays), "{made:?}");
+    let mut there = DockerInventory {
+        networks: vec![answer!("network-inspect-app")],
+        swarm: Some(swarm),
+        ..DockerInventory::default()
+    };
+    let made = plan(&there, &LocalInventory::default(), &MigrationOptions::default());
+    assert!(made.items.iter().all(|item| item.fate == MigrationAction::Stays), "{made:?}");
     assert!(found(&made, "app").note.contains("skep swarm init"));
 
     let node = there.swarm.as_ref().unwrap().nodes[0].clone();
-    let mut ours = OurSwarm { nodes: vec![node], ..OurSwarm::default() };
+    let mut ours = LocalSwarmInventory { nodes: vec![node], ..LocalSwarmInventory::default() };
     ours.nodes[0].spec.labels = None;
-    let mut here = Here { swarm: Some(ours), ..Here::default() };
-    let made = plan(&there, &here, &Wishes::default());
+    let mut here = LocalInventory { swarm: Some(ours), ..LocalInventory::default() };
+    let made = plan(&there, &here, &MigrationOptions::default());
     assert_eq!(told(&made, Kind::Network), ["+app"]);
     assert_eq!(
         (told(&made, Kind::Config), told(&made, Kind::Node)),
@@ -269,7 +285,7 @@ fn a_swarm_comes_without_its_secrets_and_waits() {
     assert_eq!(found(&made, "s3").note, "without tasks: docker service scale s3=0, then skep service scale s3=2");
 
     here.swarm.as_mut().unwrap().secrets.insert("s1".to_owned());
-    let made = plan(&there, &here, &Wishes { start: true, ..Wishes::default() });
+    let made = plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
     assert_eq!(told(&made, Kind::Service), ["-s2", "-j1", "+s3", "+s1"]);
     assert!(found(&made, "s2").note.contains("docker service update --constraint-add"), "{}", found(&made, "s2").note);
     assert!(found(&made, "j1").note.contains("skep service create --mode replicated-job --name j1 bb:1"));
@@ -277,12 +293,12 @@ fn a_swarm_comes_without_its_secrets_and_waits() {
     let Some(Work::Service(spec, _)) = &service.work else { panic!("{service:?}") };
     assert_eq!(spec.task_template.networks.as_ref().unwrap()[0].target.as_deref(), Some("app"));
     assert_eq!(spec.task_template.container_spec.as_ref().unwrap().secrets.as_ref().unwrap()[0].secret_id, None);
-    let request = networks::request(&there.networks[0], &here);
+    let request = networks::to_create_request(&there.networks[0], &here);
     assert!(request.options.unwrap().is_empty() && request.scope.as_deref() == Some("swarm"));
 
     let services = &mut there.swarm.as_mut().unwrap().services;
     services.iter_mut().for_each(|service| service.service_status = None);
-    let made = plan(&there, &here, &Wishes { start: true, ..Wishes::default() });
+    let made = plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
     assert_eq!(told(&made, Kind::Service), ["+s2", "-j1", "+s3", "+s1"]);
 
     // What was copied of its volume is older than what docker has.
@@ -291,14 +307,14 @@ fn a_swarm_comes_without_its_secrets_and_waits() {
     there.containers.push(user);
     there.volumes.push(Volume { name: "vv".to_owned(), ..Volume::default() });
     here.volumes.insert("vv".to_owned(), Some(Timestamp::UNIX_EPOCH));
-    let made = plan(&there, &here, &Wishes { start: true, ..Wishes::default() });
+    let made = plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
     assert_eq!(told(&made, Kind::Service), ["+s2", "-j1", "+s3", "-s1"]);
 
     // It is newer, and docker goes on with the original.
     here.volumes.insert("vv".to_owned(), Some("2026-11-27T20:00:00Z".parse().unwrap()));
-    let made = plan(&there, &here, &Wishes { start: true, ..Wishes::default() });
+    let made = plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
     assert_eq!(told(&made, Kind::Service), ["+s2", "-j1", "+s3", "+s1"]);
     there.containers[0].state.running = true;
-    let made = plan(&there, &here, &Wishes { start: true, ..Wishes::default() });
+    let made = plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
     assert_eq!(told(&made, Kind::Service), ["+s2", "-j1", "+s3", "-s1"]);
 }

@@ -18,9 +18,9 @@ use crate::error::{Error, Result, chain_of};
 use crate::host::hostname;
 
 /// The timeout for one node's diagnosis, which probes all other nodes and waits for unresponsive ones.
-const PATIENCE: Duration = Duration::from_secs(30);
+const NODE_DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for listing nodes. It is short because a diagnosis is needed most when the managers do not respond.
-const MANAGERS_PATIENCE: Duration = Duration::from_secs(3);
+const NODE_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What was found on a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,9 +44,9 @@ impl Engine {
     /// Leaves out the tunnels to nodes that are down, as far as this node can learn of them: a worker cannot.
     pub async fn excuse_nodes_down(&self, examined: &mut Examined) {
         let asked = async { self.swarm().await.ok()?.client().list_nodes(ListNodesRequest {}).await.ok() };
-        if let Ok(Some(listed)) = tokio::time::timeout(MANAGERS_PATIENCE, asked).await {
+        if let Ok(Some(listed)) = tokio::time::timeout(NODE_LIST_TIMEOUT, asked).await {
             let nodes: Vec<Node> = listed.nodes.into_iter().map(Node::from).collect();
-            excuse_silence(std::slice::from_mut(examined), &nodes);
+            drop_findings_for_down_nodes(std::slice::from_mut(examined), &nodes);
         }
     }
 
@@ -68,7 +68,7 @@ impl Swarm {
         let nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes;
         let nodes: Vec<Node> = nodes.into_iter().map(Node::from).collect();
         let mut all = join_all(nodes.iter().map(async |node| {
-            let asked = tokio::time::timeout(PATIENCE, self.examine_node(&node.id, repair)).await;
+            let asked = tokio::time::timeout(NODE_DIAGNOSIS_TIMEOUT, self.examine_node(&node.id, repair)).await;
             let late = || Error::new(ErrorKind::Unavailable, "it did not answer in time");
             let findings = asked.unwrap_or_else(|_| Err(late())).unwrap_or_else(|error| {
                 vec![Finding::new(
@@ -79,7 +79,7 @@ impl Swarm {
             Examined { node: node.hostname().to_owned(), findings }
         }))
         .await;
-        excuse_silence(&mut all, &nodes);
+        drop_findings_for_down_nodes(&mut all, &nodes);
         all.sort_by(|a, b| a.node.cmp(&b.node));
         Ok(all)
     }
@@ -100,7 +100,7 @@ impl Swarm {
 }
 
 /// Reports a down node once, not once per peer. If its host has rejoined as a new node, it must respond.
-fn excuse_silence(all: &mut [Examined], nodes: &[Node]) {
+fn drop_findings_for_down_nodes(all: &mut [Examined], nodes: &[Node]) {
     let addresses = |is_down: bool| -> BTreeSet<Ipv4Addr> {
         let nodes = nodes.iter().filter(|node| node.is_down() == is_down);
         nodes.filter_map(|node| node.data_path()?.parse().ok()).collect()
@@ -126,7 +126,7 @@ mod tests {
         });
         let silent = |last| Finding { silent_node: Some(Ipv4Addr::new(10, 0, 0, last)), ..Finding::default() };
         let mut all = [Examined { node: "other".to_owned(), findings: [1, 2, 3].map(silent).to_vec() }];
-        excuse_silence(&mut all, &nodes);
+        drop_findings_for_down_nodes(&mut all, &nodes);
         assert_eq!(all[0].findings, [1, 3].map(silent));
     }
 }

@@ -7,7 +7,7 @@ use skep_common::names::natural_order;
 use skep_net::{NetworkDefinition, OverlayIntent};
 
 use crate::ErrorKind;
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::convert::network;
 use crate::docker::network::Network;
 use crate::engine::Engine;
@@ -38,7 +38,7 @@ pub(super) struct Entry {
 }
 
 impl ListNetworks {
-    fn check(&self) -> Result<Names> {
+    fn validate_filters(&self) -> Result<Names> {
         self.filters.accept(&["dangling", "driver", "id", "label", "name", "scope", "type"])?;
         self.filters.flag("dangling")?;
         self.filters.check("type", &["custom", "builtin"])?;
@@ -46,9 +46,12 @@ impl ListNetworks {
         self.filters.names("name")
     }
 
-    fn listed(&self, names: &Names, entries: Vec<Entry>, missing: Option<Error>) -> ListedNetworks {
+    fn apply_filters(&self, names: &Names, entries: Vec<Entry>, missing: Option<Error>) -> ListedNetworks {
         let all = entries.into_iter().map(|entry| entry.network);
-        ListedNetworks { networks: all.filter(|network| wanted(network, &self.filters, names)).collect(), missing }
+        ListedNetworks {
+            networks: all.filter(|network| matches_filters(network, &self.filters, names)).collect(),
+            missing,
+        }
     }
 }
 
@@ -58,10 +61,10 @@ impl Engine {
     /// # Errors
     /// [`ErrorKind::BadArgument`] for a filter that cannot be read; this machine's networks cannot be read.
     pub async fn list_networks(&self, request: &ListNetworks) -> Result<ListedNetworks> {
-        let names = request.check()?;
+        let names = request.validate_filters()?;
         let (entries, missing) = self.all_networks().await?;
-        let (engine, asked, listed) = (self.clone(), request.clone(), request.listed(&names, entries, missing));
-        aside(move || engine.by_use(&asked, listed)).await
+        let (engine, asked, listed) = (self.clone(), request.clone(), request.apply_filters(&names, entries, missing));
+        run_blocking(move || engine.filter_dangling(&asked, listed)).await
     }
 
     /// [`Self::list_networks`] without an async runtime: blocks. Returns `None` if this node is in a swarm, which must
@@ -70,16 +73,16 @@ impl Engine {
     /// # Errors
     /// As [`Self::list_networks`].
     pub fn begin_network_list(&self, request: &ListNetworks) -> Result<Option<ListedNetworks>> {
-        let names = request.check()?;
-        let entries = self.machine_networks()?;
+        let names = request.validate_filters()?;
+        let entries = self.local_networks()?;
         match self.is_in_swarm() {
             true => Ok(None),
-            false => self.by_use(request, request.listed(&names, entries, None)).map(Some),
+            false => self.filter_dangling(request, request.apply_filters(&names, entries, None)).map(Some),
         }
     }
 
     /// Applies the `dangling` filter. Whether swarm networks are in use is unknown here.
-    fn by_use(&self, request: &ListNetworks, mut listed: ListedNetworks) -> Result<ListedNetworks> {
+    fn filter_dangling(&self, request: &ListNetworks, mut listed: ListedNetworks) -> Result<ListedNetworks> {
         if let Some(unused) = request.filters.flag("dangling")? {
             let runtime = self.runtime()?;
             listed.networks.retain(|network| {
@@ -91,9 +94,9 @@ impl Engine {
     }
 
     /// This machine's networks, by name.
-    pub(super) fn machine_networks(&self) -> Result<Vec<Entry>> {
+    pub(super) fn local_networks(&self) -> Result<Vec<Entry>> {
         let entry = |definition: &NetworkDefinition| Entry {
-            network: network::of_definition(definition),
+            network: network::from_definition(definition),
             created: network::created(definition),
         };
         let mut entries: Vec<Entry> = self.runtime()?.net().networks().list()?.iter().map(entry).collect();
@@ -104,19 +107,17 @@ impl Engine {
     /// Every network, by name; and why the swarm's are missing, if they are.
     pub(super) async fn all_networks(&self) -> Result<(Vec<Entry>, Option<Error>)> {
         let engine = self.clone();
-        let mut entries = aside(move || engine.machine_networks()).await?;
+        let mut entries = run_blocking(move || engine.local_networks()).await?;
         let (of_swarm, missing) = match self.swarm_networks().await {
             Ok(networks) => (networks, None),
             Err(error) => (Vec::new(), Some(error)),
         };
         // Drop the local instances of swarm networks that are not overlays.
         entries.retain(|own| of_swarm.iter().all(|network| network.id != own.network.id));
-        entries.extend(
-            of_swarm.iter().map(|network| Entry {
-                network: network::listed(network),
-                created: network::created_in_swarm(network),
-            }),
-        );
+        entries.extend(of_swarm.iter().map(|network| Entry {
+            network: network::from_swarm_network(network),
+            created: network::created_in_swarm(network),
+        }));
         sort(&mut entries);
         Ok((entries, missing))
     }
@@ -130,8 +131,8 @@ impl Engine {
             Ok(answer) => Ok(answer.networks),
             Err(error) if error.kind() == ErrorKind::NotAManager => {
                 let engine = self.clone();
-                let carried = aside(move || Ok(engine.runtime()?.net().overlays()?)).await?;
-                Ok(carried.into_iter().map(self::carried).collect())
+                let carried = run_blocking(move || Ok(engine.runtime()?.net().overlays()?)).await?;
+                Ok(carried.into_iter().map(self::overlay_to_swarm_network).collect())
             }
             Err(error) => Err(error.into()),
         }
@@ -143,7 +144,7 @@ fn sort(entries: &mut [Entry]) {
         .sort_by(|a, b| natural_order(&a.network.name, &b.network.name).then_with(|| a.network.id.cmp(&b.network.id)));
 }
 
-fn carried(overlay: OverlayIntent) -> SwarmNetwork {
+fn overlay_to_swarm_network(overlay: OverlayIntent) -> SwarmNetwork {
     let annotations = Annotations { name: overlay.name, ..Annotations::default() };
     let (internal, ingress) = (overlay.internal, overlay.ingress);
     let spec = NetworkSpec { annotations: Some(annotations), internal, ingress, ..NetworkSpec::default() };
@@ -155,7 +156,7 @@ pub fn is_builtin(network: &Network) -> bool {
     matches!(network.name.as_str(), "bridge" | "host" | "none")
 }
 
-fn wanted(network: &Network, filters: &Filters, names: &Names) -> bool {
+fn matches_filters(network: &Network, filters: &Filters, names: &Names) -> bool {
     let labels = network.labels.clone().unwrap_or_default();
     filters.any("driver", |driver| driver == network.driver)
         && filters.any("id", |id| network.id.starts_with(id))

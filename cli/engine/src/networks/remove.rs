@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 use skep_cluster::api::RemoveNetworkRequest;
 use skep_runtime::Subject;
 
-use super::Meant;
+use super::ResolvedNetwork;
 use super::list::{Entry, is_builtin};
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
-use crate::time::moment;
+use crate::time::parse_time_arg;
 
 /// Which unused networks go.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -45,17 +45,17 @@ impl PruneNetworks {
     fn until(&self) -> Result<Option<Timestamp>> {
         self.check()?;
         let now = Timestamp::now();
-        self.filters.values("until").first().map(|text| moment(text, now)).transpose()
+        self.filters.values("until").first().map(|text| parse_time_arg(text, now)).transpose()
     }
 
-    fn wants(&self, entry: &Entry, until: Option<Timestamp>) -> bool {
+    fn matches(&self, entry: &Entry, until: Option<Timestamp>) -> bool {
         let (network, none) = (&entry.network, BTreeMap::new());
         !is_builtin(network)
             && !network.config_only
             && !network.ingress
             && !matches!(network.name.as_str(), "ingress" | skep_net::GATEWAY_BRIDGE)
             && until.is_none_or(|until| entry.created.is_some_and(|created| created < until))
-            && self.filters.labels_wanted(network.labels.as_ref().unwrap_or(&none))
+            && self.filters.matches_label_filters(network.labels.as_ref().unwrap_or(&none))
     }
 }
 
@@ -66,7 +66,7 @@ impl Engine {
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::InUse`], or what the swarm says.
     pub async fn remove_network(&self, name: &str) -> Result<()> {
         let (engine, asked) = (self.clone(), name.to_owned());
-        match aside(move || engine.begin_network_removal(&asked)).await? {
+        match run_blocking(move || engine.begin_network_removal(&asked)).await? {
             true => Ok(()),
             false => self.remove_overlay(name).await,
         }
@@ -80,7 +80,9 @@ impl Engine {
     pub fn begin_network_removal(&self, name: &str) -> Result<bool> {
         let runtime = self.runtime()?;
         match runtime.net().networks().get(name) {
-            Ok(network) if !self.is_in_swarm() || (super::is_certain(&network, name) && !network.is_swarms) => {
+            Ok(network)
+                if !self.is_in_swarm() || (super::is_unambiguously_local(&network, name) && !network.is_swarms) =>
+            {
                 let removed = runtime.net().remove_network(network.id.as_str())?;
                 runtime.journal().network("destroy", &removed);
                 Ok(true)
@@ -96,11 +98,11 @@ impl Engine {
     /// # Errors
     /// What the swarm says.
     pub async fn remove_overlay(&self, name: &str) -> Result<()> {
-        let id = match self.meant_network(name).await? {
-            Meant::Swarms(answer) => answer.network.unwrap_or_default().id,
-            Meant::Machines(view) => {
+        let id = match self.resolve_network(name).await? {
+            ResolvedNetwork::Swarms(answer) => answer.network.unwrap_or_default().id,
+            ResolvedNetwork::Machines(view) => {
                 let engine = self.clone();
-                return aside(move || engine.begin_network_removal(view.id.as_str()).map(drop)).await;
+                return run_blocking(move || engine.begin_network_removal(view.id.as_str()).map(drop)).await;
             }
         };
         self.agent().await?.remove_network(RemoveNetworkRequest { r#ref: id }).await?;
@@ -115,14 +117,14 @@ impl Engine {
         let until = request.until()?;
         let (entries, missing) = self.all_networks().await?;
         let mut pruned = PrunedNetworks { networks_deleted: Vec::new(), missing };
-        for Entry { network, .. } in entries.into_iter().filter(|entry| request.wants(entry, until)) {
+        for Entry { network, .. } in entries.into_iter().filter(|entry| request.matches(entry, until)) {
             // One that is in use says so, and stays.
             if self.remove_network(&network.id).await.is_ok() {
                 pruned.networks_deleted.push(network.name);
             }
         }
         let engine = self.clone();
-        aside(move || engine.tell_prune()).await?;
+        run_blocking(move || engine.journal_network_prune()).await?;
         Ok(pruned)
     }
 
@@ -133,21 +135,21 @@ impl Engine {
     /// As [`Self::prune_networks`].
     pub fn begin_network_prune(&self, request: &PruneNetworks) -> Result<Option<PrunedNetworks>> {
         let until = request.until()?;
-        let entries = self.machine_networks()?;
+        let entries = self.local_networks()?;
         if self.is_in_swarm() {
             return Ok(None);
         }
         let mut pruned = PrunedNetworks::default();
-        for Entry { network, .. } in entries.into_iter().filter(|entry| request.wants(entry, until)) {
+        for Entry { network, .. } in entries.into_iter().filter(|entry| request.matches(entry, until)) {
             if self.begin_network_removal(&network.id).is_ok() {
                 pruned.networks_deleted.push(network.name);
             }
         }
-        self.tell_prune()?;
+        self.journal_network_prune()?;
         Ok(Some(pruned))
     }
 
-    fn tell_prune(&self) -> Result<()> {
+    fn journal_network_prune(&self) -> Result<()> {
         self.runtime()?.journal().pruned(Subject::Network, 0);
         Ok(())
     }
@@ -162,7 +164,7 @@ mod tests {
     fn the_network_of_the_mesh_is_not_pruned_whatever_its_name() {
         let goes = |ingress: bool| {
             let network = Network { name: "my-ingress".to_owned(), ingress, ..Network::default() };
-            PruneNetworks::default().wants(&Entry { network, created: None }, None)
+            PruneNetworks::default().matches(&Entry { network, created: None }, None)
         };
         assert_eq!([true, false].map(goes), [false, true]);
     }

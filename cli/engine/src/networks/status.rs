@@ -41,20 +41,20 @@ pub struct Subnet {
 pub fn status(network: &Network) -> Status {
     let subnets = network.ipam.config.iter().flatten().filter_map(|config| {
         let subnet: IpNet = config.subnet.as_deref()?.parse().ok()?;
-        Some((subnet.to_string(), examine(subnet, config, network)))
+        Some((subnet.to_string(), subnet_usage(subnet, config, network)))
     });
     Status { ipam: Addresses { subnets: subnets.collect() } }
 }
 
-fn examine(subnet: IpNet, config: &IpamConfig, network: &Network) -> Subnet {
+fn subnet_usage(subnet: IpNet, config: &IpamConfig, network: &Network) -> Subnet {
     let range = config.ip_range.as_deref().and_then(|range| range.parse().ok()).unwrap_or(subnet);
-    let taken = taken(subnet, config, network);
+    let taken = used_addresses(subnet, config, network);
     let in_range = taken.iter().filter(|address| range.contains(*address)).count() as u128;
     let all = 1_u128.checked_shl(u32::from(range.max_prefix_len() - range.prefix_len())).unwrap_or(u128::MAX);
     Subnet { taken: taken.len() as u64, free: u64::try_from(all.saturating_sub(in_range)).unwrap_or(u64::MAX) }
 }
 
-fn taken(subnet: IpNet, config: &IpamConfig, network: &Network) -> BTreeSet<IpAddr> {
+fn used_addresses(subnet: IpNet, config: &IpamConfig, network: &Network) -> BTreeSet<IpAddr> {
     // IPv6 has no broadcast address.
     let everybody = subnet.addr().is_ipv4().then(|| subnet.broadcast());
     let others = config.auxiliary_addresses.iter().flat_map(BTreeMap::values);

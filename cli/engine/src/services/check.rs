@@ -32,7 +32,7 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<()> {
     constraints::check_spread(placement.map_or(&[], |placement| placement.spread.as_slice()))
         .map_err(|error| Error::bad_argument(error.to_string()))?;
     let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
-    mounts(container.map_or(&[], |container| container.mounts.as_slice()))?;
+    reject_duplicate_mounts(container.map_or(&[], |container| container.mounts.as_slice()))?;
     if let Some(container) = container {
         check_blob_references(container).map_err(|error| Error::bad_argument(error.to_string()))?;
     }
@@ -40,7 +40,7 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<()> {
     if is_job && (spec.update.is_some() || spec.rollback.is_some()) {
         return Err(Error::bad_argument("update and rollback configuration is not supported for jobs"));
     }
-    crate::convert::validate_task::check(spec)?;
+    crate::convert::validate_task::validate_container_spec(spec)?;
     let endpoint = spec.endpoint.clone().unwrap_or_default();
     let is_ingress = |mode| mode == PublishMode::Ingress;
     if endpoint.mode() == EndpointMode::Dnsrr && endpoint.ports.iter().any(|port| is_ingress(port.publish_mode())) {
@@ -52,7 +52,7 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<()> {
 }
 
 /// The warning for a service that requests `start-first` but whose old tasks must stop first.
-pub(super) fn turned_round(spec: &ServiceSpec) -> Option<String> {
+pub(super) fn start_first_warning(spec: &ServiceSpec) -> Option<String> {
     let starts_first =
         |config: &Option<UpdateConfig>| config.as_ref().is_some_and(|c| c.order() == UpdateOrder::StartFirst);
     let ports = spec.endpoint.as_ref().map_or(&[][..], |endpoint| endpoint.ports.as_slice());
@@ -71,7 +71,7 @@ pub(super) fn turned_round(spec: &ServiceSpec) -> Option<String> {
 }
 
 /// The warning for nodes without IPVS: the nftables rules used instead do not count connections.
-pub(super) fn uncounted(nodes: &[Node]) -> Option<String> {
+pub(super) fn least_connections_warning(nodes: &[Node]) -> Option<String> {
     let descriptions = nodes.iter().filter_map(|node| node.description.as_ref());
     let without = descriptions.filter(|description| description.load_balancer == "nftables");
     let names: Vec<&str> = without.map(|description| description.hostname.as_str()).collect();
@@ -88,7 +88,7 @@ pub(super) fn uncounted(nodes: &[Node]) -> Option<String> {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the target as it was written.
-pub(super) fn mounts(mounts: &[Mount]) -> Result<()> {
+pub(super) fn reject_duplicate_mounts(mounts: &[Mount]) -> Result<()> {
     match mount_point::duplicate(mounts.iter().map(|mount| mount.target.as_str())) {
         Some(target) => Err(Error::bad_argument(format!("Duplicate mount point: {target}"))),
         None => Ok(()),
@@ -96,7 +96,7 @@ pub(super) fn mounts(mounts: &[Mount]) -> Result<()> {
 }
 
 /// The warning for a CPU limit that is below the kernel's minimum, to which nodes raise it.
-pub(super) fn raised_cpu_limit(spec: &ServiceSpec) -> Option<String> {
+pub(super) fn cpu_limit_warning(spec: &ServiceSpec) -> Option<String> {
     let limit = spec.task.as_ref()?.resources.as_ref()?.limits.as_ref()?.nano_cpus;
     let is_too_small = (1..skep_common::limits::NANO_CPUS_MIN).contains(&limit);
     is_too_small.then(|| "the CPU limit is below the kernel's minimum; tasks are limited to 0.01 CPUs".to_owned())
@@ -147,13 +147,13 @@ mod tests {
             endpoint: Some(EndpointSpec { ports: vec![port], ..EndpointSpec::default() }),
             ..named("web")
         };
-        assert_eq!(turned_round(&spec(update, port.clone())), None);
+        assert_eq!(start_first_warning(&spec(update, port.clone())), None);
         update.set_order(UpdateOrder::StartFirst);
-        assert!(turned_round(&spec(update, port.clone())).is_some_and(|words| words.contains("host port 8080")));
+        assert!(start_first_warning(&spec(update, port.clone())).is_some_and(|words| words.contains("host port 8080")));
         let mut spec = spec(update, PortConfig { published_port: 0, ..port });
-        assert_eq!(turned_round(&spec), None);
+        assert_eq!(start_first_warning(&spec), None);
         spec.task.get_or_insert_default().placement.get_or_insert_default().max_replicas_per_node = 1;
-        assert!(turned_round(&spec).is_some_and(|words| words.contains("--replicas-max-per-node")));
+        assert!(start_first_warning(&spec).is_some_and(|words| words.contains("--replicas-max-per-node")));
     }
 
     #[test]
@@ -166,8 +166,8 @@ mod tests {
             }),
             ..Node::default()
         };
-        assert_eq!(uncounted(&[node("a", "ipvs"), Node::default()]), None);
-        let told = uncounted(&[node("a", "ipvs"), node("b", "nftables"), node("c", "nftables")]);
+        assert_eq!(least_connections_warning(&[node("a", "ipvs"), Node::default()]), None);
+        let told = least_connections_warning(&[node("a", "ipvs"), node("b", "nftables"), node("c", "nftables")]);
         assert!(told.is_some_and(|words| words.contains("do not use: b, c.")));
     }
 

@@ -11,8 +11,8 @@ use skep_image::{PullError, PullOptions};
 
 use super::edit::Edit;
 use super::image::Pinning;
-use super::replace::replaced;
-use super::{check, previous};
+use super::replace::merge_replacement;
+use super::{check, previous_spec};
 use crate::client::Swarm;
 use crate::convert::{service_from_docker, service_to_docker};
 use crate::docker::service as docker;
@@ -29,14 +29,17 @@ impl Comparison {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
     pub(crate) fn new(told: &docker::ServiceSpec, asked: &docker::ServiceSpec) -> Result<Self> {
-        let present = service_from_docker::spec(told)?;
-        let wanted = replaced(&present, asked)?;
+        let present = service_from_docker::to_proto_spec(told)?;
+        let wanted = merge_replacement(&present, asked)?;
         check::check(&wanted)?;
-        Ok(Self::of(&present, &wanted))
+        Ok(Self::from_specs(&present, &wanted))
     }
 
-    fn of(present: &api::ServiceSpec, wanted: &api::ServiceSpec) -> Self {
-        Self { before: service_to_docker::spec(Some(present)), after: service_to_docker::spec(Some(wanted)) }
+    fn from_specs(present: &api::ServiceSpec, wanted: &api::ServiceSpec) -> Self {
+        Self {
+            before: service_to_docker::to_docker_spec(Some(present)),
+            after: service_to_docker::to_docker_spec(Some(wanted)),
+        }
     }
 }
 
@@ -44,8 +47,8 @@ impl Comparison {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
-pub(crate) fn change(id: Option<&str>, wanted: &docker::ServiceSpec) -> Result<Change> {
-    let spec = service_from_docker::spec(wanted)?;
+pub(crate) fn to_service_change(id: Option<&str>, wanted: &docker::ServiceSpec) -> Result<Change> {
+    let spec = service_from_docker::to_proto_spec(wanted)?;
     check::check(&spec)?;
     let spec = Some(spec);
     Ok(match id {
@@ -70,7 +73,7 @@ pub(crate) struct PinnedImage {
 impl PinnedImage {
     /// Whether it may replace a service's current image: a registry or this node resolved it. A bare tag could be
     /// anything.
-    pub(crate) fn is_certain(&self) -> bool {
+    pub(crate) fn is_resolved(&self) -> bool {
         self.warning.is_none() || self.name.contains('@')
     }
 }
@@ -91,7 +94,7 @@ impl Swarm {
         let present = service.spec.clone().unwrap_or_default();
         let mut wanted = present.clone();
         let warnings = self.edit_spec(&service, &mut wanted, edit, &registries, pinning).await?;
-        Ok((service.id, Comparison::of(&present, &wanted), warnings))
+        Ok((service.id, Comparison::from_specs(&present, &wanted), warnings))
     }
 
     /// What a service would be again after [`super::Step::RollBack`], by its id.
@@ -100,7 +103,8 @@ impl Swarm {
     /// As there.
     pub(crate) async fn compare_rolled_back(&self, name: &str) -> Result<(String, Comparison)> {
         let service = self.find_service(name).await?;
-        let comparison = Comparison::of(&service.spec.clone().unwrap_or_default(), previous(&service, name)?);
+        let comparison =
+            Comparison::from_specs(&service.spec.clone().unwrap_or_default(), previous_spec(&service, name)?);
         Ok((service.id, comparison))
     }
 
@@ -111,7 +115,7 @@ impl Swarm {
     pub(crate) async fn pinned_image(&self, name: &str, registries: &PullOptions) -> Result<PinnedImage> {
         let container = api::ContainerSpec { image: name.to_owned(), ..api::ContainerSpec::default() };
         let mut task = api::TaskSpec { container: Some(container), ..api::TaskSpec::default() };
-        let warning = self.settle_image(&mut task, registries, Pinning::default()).await?;
+        let warning = self.pin_service_image(&mut task, registries, Pinning::default()).await?;
         let platform = |platform: api::Platform| docker::Platform {
             architecture: Some(platform.architecture),
             os: Some(platform.os),
@@ -143,7 +147,7 @@ impl Swarm {
         }
         for (id, spec) in wanted {
             // Newer than every task.
-            let (spec_version, changed) = (u64::MAX, Some(service_from_docker::spec(spec)?));
+            let (spec_version, changed) = (u64::MAX, Some(service_from_docker::to_proto_spec(spec)?));
             let service: model::Service =
                 api::Service { id: id.clone(), spec: changed, spec_version, ..api::Service::default() }.into();
             let own = by_service.remove(id.as_str()).unwrap_or_default();
@@ -153,9 +157,9 @@ impl Swarm {
             let name = spec.name.as_deref().unwrap_or_default();
             let others = own.into_iter().zip(&models).filter(|(_, task)| kept.iter().all(|it| it.id != task.id));
             let dirty = others.filter_map(|(told, task)| {
-                let place = (task.state() == TaskState::Running, task.place());
+                let place = (task.state() == TaskState::Running, task.task_slot());
                 is_dirty(&service, task, nodes.get(&told.node_id))
-                    .then(|| (place, service_to_docker::task(told).name_in(name)))
+                    .then(|| (place, service_to_docker::to_docker_task(told).name_in(name)))
             });
             // What does not run goes first.
             let dirty: BTreeMap<_, _> = dirty.collect();
@@ -179,7 +183,7 @@ mod tests {
             [("a@sha256:1", None, true), ("a@sha256:1", silent(), true), ("a", silent(), false)]
         {
             let image = PinnedImage { name: name.to_owned(), warning, ..PinnedImage::default() };
-            assert_eq!(image.is_certain(), is_certain, "{image:?}");
+            assert_eq!(image.is_resolved(), is_certain, "{image:?}");
         }
     }
 
@@ -190,7 +194,7 @@ mod tests {
             "TaskTemplate": {"ContainerSpec": {"Image": "nginx", "Env": ["A=b"], "Devices": []}},
         });
         let asked: docker::ServiceSpec = serde_json::from_value(asked).unwrap();
-        let told = service_to_docker::spec(Some(&service_from_docker::spec(&asked).unwrap()));
+        let told = service_to_docker::to_docker_spec(Some(&service_from_docker::to_proto_spec(&asked).unwrap()));
         let same = Comparison::new(&told, &asked).unwrap();
         assert_eq!(same.before, same.after);
         let mut other = asked;

@@ -26,13 +26,13 @@ pub fn insert_defaults(spec: &mut ServiceSpec) {
     // Nothing of a job is replaced step by step.
     if !spec.mode.is_job() {
         let config = UpdateConfig { parallelism: PARALLELISM_DEFAULT, ..UpdateConfig::default() };
-        spec.update_config.get_or_insert_with(|| service_to_docker::update_config(&config));
-        spec.rollback_config.get_or_insert_with(|| service_to_docker::update_config(&config));
+        spec.update_config.get_or_insert_with(|| service_to_docker::to_docker_update_config(&config));
+        spec.rollback_config.get_or_insert_with(|| service_to_docker::to_docker_update_config(&config));
     }
 }
 
 /// Removes the settings that Docker's daemon accepts and ignores. Returns warnings.
-pub fn drop_unheeded(spec: &mut ServiceSpec) -> Vec<String> {
+pub fn drop_ignored_settings(spec: &mut ServiceSpec) -> Vec<String> {
     let mut warnings = Vec::new();
     if let Some(placement) = &mut spec.task_template.placement {
         let follows_nodes = spec.mode.global.is_some() || spec.mode.global_job.is_some();
@@ -58,6 +58,12 @@ pub fn drop_unheeded(spec: &mut ServiceSpec) -> Vec<String> {
         warnings.push("a rollback that fails is paused, and not rolled back".to_owned());
     }
     warnings
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `drop_ignored_settings`")]
+pub fn drop_unheeded(spec: &mut ServiceSpec) -> Vec<String> {
+    drop_ignored_settings(spec)
 }
 
 #[cfg(test)]

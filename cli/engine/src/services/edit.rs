@@ -16,7 +16,7 @@ use skep_common::names::capabilities;
 use super::check;
 use crate::client::Swarm;
 use crate::convert::container::config::security_option;
-use crate::convert::enum_names::Word;
+use crate::convert::enum_names::EnumName;
 use crate::convert::{privileges, service_from_docker};
 use crate::docker::create::DeviceMapping;
 use crate::docker::mount::Mount;
@@ -121,7 +121,7 @@ impl Swarm {
     /// [`crate::ErrorKind::NotFound`] for a network to be removed that is not there.
     pub(super) async fn apply(&self, edit: &Edit, service: &Service, spec: &mut ServiceSpec) -> Result<Vec<String>> {
         if let (Some(asked), Some(given)) = (&mut spec.endpoint, &service.endpoint) {
-            edit.number_removed(&mut asked.ports, &given.ports)?;
+            edit.resolve_removed_ports(&mut asked.ports, &given.ports)?;
         }
         let mut edit = edit.clone();
         let mut missing = Vec::new();
@@ -155,11 +155,11 @@ impl Edit {
     }
 
     /// A port that is to go may be named by the number that the swarm has chosen for it, as lists show it.
-    fn number_removed(&self, asked: &mut [PortConfig], given: &[PortConfig]) -> Result<()> {
+    fn resolve_removed_ports(&self, asked: &mut [PortConfig], given: &[PortConfig]) -> Result<()> {
         for removed in &self.ports.removed {
-            let removed = service_from_docker::port(removed)?;
+            let removed = service_from_docker::to_proto_port(removed)?;
             for (asked, given) in asked.iter_mut().zip(given) {
-                if means_port(asked, given) && means_port(&removed, given) {
+                if matches_port(asked, given) && matches_port(&removed, given) {
                     asked.published_port = given.published_port;
                 }
             }
@@ -170,12 +170,13 @@ impl Edit {
     /// Returns descriptions of the removals that matched nothing, except networks, which have both names and ids.
     fn apply(&self, spec: &mut ServiceSpec) -> Result<Vec<String>> {
         let mut editor = Editor::default();
-        editor.pairs("label", &mut spec.annotations.get_or_insert_default().labels, &self.labels);
-        editor.ports(&mut spec.endpoint.get_or_insert_default().ports, &self.ports)?;
-        self.task(spec.task.get_or_insert_default(), &mut editor)?;
-        let after = self.after.added.iter().map(service_from_docker::dependency).collect::<Result<Vec<_>>>()?;
+        editor.edit_map("label", &mut spec.annotations.get_or_insert_default().labels, &self.labels);
+        editor.edit_ports(&mut spec.endpoint.get_or_insert_default().ports, &self.ports)?;
+        self.apply_to_task(spec.task.get_or_insert_default(), &mut editor)?;
+        let after =
+            self.after.added.iter().map(service_from_docker::to_proto_dependency).collect::<Result<Vec<_>>>()?;
         editor.remove("dependency", &mut spec.after, &self.after.removed, |key, old| old.service == key);
-        put(&mut spec.after, after, |old, new| old.service == new.service);
+        upsert(&mut spec.after, after, |old, new| old.service == new.service);
         if let Some(replicas) = self.replicas {
             match &mut spec.mode {
                 Some(service_spec::Mode::Replicated(mode)) => mode.replicas = replicas,
@@ -196,37 +197,37 @@ impl Edit {
         if self.set.schedule.is_some() && spec.schedule.is_none() {
             return Err(Error::bad_argument("a schedule can only be used with cron mode"));
         }
-        service_from_docker::set(spec, &self.set)?;
+        service_from_docker::merge_spec(spec, &self.set)?;
         check::check(spec)?;
         Ok(editor.missing)
     }
 
-    fn task(&self, task: &mut TaskSpec, editor: &mut Editor) -> Result<()> {
+    fn apply_to_task(&self, task: &mut TaskSpec, editor: &mut Editor) -> Result<()> {
         let placement = task.placement.get_or_insert_default();
         editor.remove("constraint", &mut placement.constraints, &self.constraints.removed, |key, old| {
-            bare(key) == bare(old)
+            strip_spaces(key) == strip_spaces(old)
         });
         add_missing(&mut placement.constraints, self.constraints.added.iter().cloned());
-        let (fewer, fewer_affinities) = service_from_docker::preferences(&self.preferences.removed);
-        let (more, more_affinities) = service_from_docker::preferences(&self.preferences.added);
-        editor.list("spread over", &mut placement.spread, &Change { removed: fewer, added: more });
+        let (fewer, fewer_affinities) = service_from_docker::split_preferences(&self.preferences.removed);
+        let (more, more_affinities) = service_from_docker::split_preferences(&self.preferences.added);
+        editor.edit_list("spread over", &mut placement.spread, &Change { removed: fewer, added: more });
         let services: Vec<String> = fewer_affinities.into_iter().map(|affinity| affinity.service).collect();
         editor.remove("affinity to", &mut placement.affinities, &services, |key, old| old.service == key);
-        put(&mut placement.affinities, more_affinities, |old, new| old.service == new.service);
-        self.reserve(task)?;
+        upsert(&mut placement.affinities, more_affinities, |old, new| old.service == new.service);
+        self.apply_generic_resources(task)?;
         if let Some(resources) = task.resources.as_mut().filter(|_| self.unset_swap) {
             resources.swap_bytes = None;
         }
         task.networks.retain(|attached| !self.networks.removed.contains(&attached.target));
-        let networks = self.networks.added.iter().map(service_from_docker::network).collect();
-        put(&mut task.networks, networks, |old, new| old.target == new.target);
+        let networks = self.networks.added.iter().map(service_from_docker::to_proto_network).collect();
+        upsert(&mut task.networks, networks, |old, new| old.target == new.target);
         if self.force {
             task.force_update += 1;
         }
-        self.container(task.container.get_or_insert_default(), editor)
+        self.apply_to_container(task.container.get_or_insert_default(), editor)
     }
 
-    fn reserve(&self, task: &mut TaskSpec) -> Result<()> {
+    fn apply_generic_resources(&self, task: &mut TaskSpec) -> Result<()> {
         let Change { removed, added } = &self.generic_resources;
         if removed.is_empty() && added.is_empty() {
             return Ok(());
@@ -238,35 +239,45 @@ impl Edit {
             }
         }
         for (kind, count) in added {
-            reserved.generic.insert(crate::convert::generic_resources::kind_of(Some(kind))?, *count);
+            reserved.generic.insert(crate::convert::generic_resources::parse_kind(Some(kind))?, *count);
         }
         Ok(())
     }
 
-    fn container(&self, container: &mut ContainerSpec, editor: &mut Editor) -> Result<()> {
-        editor.pairs("container label", &mut container.labels, &self.container_labels);
-        editor.remove("variable called", &mut container.env, &self.env.removed, |key, old| name(old) == key);
-        container.env = overridden(container.env.drain(..).chain(self.env.added.iter().cloned()));
-        editor.list("group", &mut container.groups, &self.groups);
-        editor.list("DNS server", &mut container.dns_nameservers, &self.dns_nameservers);
-        editor.list("search domain", &mut container.dns_search, &self.dns_search);
-        editor.list("DNS option", &mut container.dns_options, &self.dns_options);
-        editor.hosts(&mut container.hosts, &self.hosts);
-        editor.pairs("sysctl", &mut container.sysctls, &self.sysctls);
-        let ulimits: Vec<_> = self.ulimits.added.iter().map(service_from_docker::ulimit).collect();
+    fn apply_to_container(&self, container: &mut ContainerSpec, editor: &mut Editor) -> Result<()> {
+        editor.edit_map("container label", &mut container.labels, &self.container_labels);
+        editor.remove("variable called", &mut container.env, &self.env.removed, |key, old| env_var_name(old) == key);
+        container.env = dedup_env(container.env.drain(..).chain(self.env.added.iter().cloned()));
+        editor.edit_list("group", &mut container.groups, &self.groups);
+        editor.edit_list("DNS server", &mut container.dns_nameservers, &self.dns_nameservers);
+        editor.edit_list("search domain", &mut container.dns_search, &self.dns_search);
+        editor.edit_list("DNS option", &mut container.dns_options, &self.dns_options);
+        editor.edit_hosts(&mut container.hosts, &self.hosts);
+        editor.edit_map("sysctl", &mut container.sysctls, &self.sysctls);
+        let ulimits: Vec<_> = self.ulimits.added.iter().map(service_from_docker::to_proto_ulimit).collect();
         editor.remove("ulimit", &mut container.ulimits, &self.ulimits.removed, |key, old| old.name == key);
-        put(&mut container.ulimits, ulimits, |old, new| old.name == new.name);
-        self.capabilities(container);
-        self.privileges(container, editor)?;
-        let mounts = self.mounts.added.iter().map(service_from_docker::mount).collect::<Result<Vec<_>>>()?;
-        check::mounts(&mounts)?;
+        upsert(&mut container.ulimits, ulimits, |old, new| old.name == new.name);
+        self.apply_capabilities(container);
+        self.apply_privileges(container, editor)?;
+        let mounts = self.mounts.added.iter().map(service_from_docker::to_proto_mount).collect::<Result<Vec<_>>>()?;
+        check::reject_duplicate_mounts(&mounts)?;
         editor.remove("mount at", &mut container.mounts, &self.mounts.removed, |key, old| same_place(key, &old.target));
-        put(&mut container.mounts, mounts, |old, new| same_place(&old.target, &new.target));
-        editor.files("secret called", &mut container.secrets, &self.secrets, service_from_docker::secret)?;
-        editor.files("config called", &mut container.configs, &self.configs, service_from_docker::config)
+        upsert(&mut container.mounts, mounts, |old, new| same_place(&old.target, &new.target));
+        editor.edit_file_references(
+            "secret called",
+            &mut container.secrets,
+            &self.secrets,
+            service_from_docker::to_proto_secret,
+        )?;
+        editor.edit_file_references(
+            "config called",
+            &mut container.configs,
+            &self.configs,
+            service_from_docker::to_proto_config,
+        )
     }
 
-    fn capabilities(&self, container: &mut ContainerSpec) {
+    fn apply_capabilities(&self, container: &mut ContainerSpec) {
         let (added, dropped) = (capabilities(&self.cap_add), capabilities(&self.cap_drop));
         if added.is_empty() && dropped.is_empty() {
             // Another spelling alone replaces the tasks.
@@ -276,17 +287,18 @@ impl Edit {
             *own = if asked.iter().any(|name| name == RESET) { Vec::new() } else { capabilities(own) };
         }
         for name in dropped.iter().filter(|&name| name != RESET && !added.contains(name)) {
-            shift(name, &mut container.cap_add, &mut container.cap_drop);
+            move_capability(name, &mut container.cap_add, &mut container.cap_drop);
         }
         for name in added.iter().filter(|&name| name != RESET) {
-            shift(name, &mut container.cap_drop, &mut container.cap_add);
+            move_capability(name, &mut container.cap_drop, &mut container.cap_add);
         }
     }
 
-    fn privileges(&self, container: &mut ContainerSpec, editor: &mut Editor) -> Result<()> {
-        let devices = self.devices.added.iter().map(service_from_docker::mapped).collect::<Result<Vec<_>>>()?;
+    fn apply_privileges(&self, container: &mut ContainerSpec, editor: &mut Editor) -> Result<()> {
+        let devices =
+            self.devices.added.iter().map(service_from_docker::to_proto_device).collect::<Result<Vec<_>>>()?;
         editor.remove("device at", &mut container.devices, &self.devices.removed, |key, old| old.target == key);
-        put(&mut container.devices, devices, |old, new| old.target == new.target);
+        upsert(&mut container.devices, devices, |old, new| old.target == new.target);
         if self.security_opt.added.is_empty() && self.security_opt.removed.is_empty() {
             // Reordering them would count as a change and replace the tasks.
             return Ok(());
@@ -296,13 +308,15 @@ impl Edit {
         // The parts of an SELinux label stand side by side.
         let is_part = |option: &str| option.starts_with("label=") && option.contains(':');
         editor.remove("security option", &mut container.security_opt, &self.security_opt.removed, |key, old| {
-            means_option(key, old)
+            matches_security_option(key, old)
         });
-        container
-            .security_opt
-            .retain(|old| !options.iter().any(|new| subject(new) == subject(old) && !(is_part(new) && is_part(old))));
+        container.security_opt.retain(|old| {
+            !options
+                .iter()
+                .any(|new| security_option_key(new) == security_option_key(old) && !(is_part(new) && is_part(old)))
+        });
         container.security_opt.extend(options);
-        container.security_opt = privileges::settled(mem::take(&mut container.security_opt));
+        container.security_opt = privileges::normalize_options(mem::take(&mut container.security_opt));
         Ok(())
     }
 }
@@ -329,18 +343,23 @@ impl Editor {
         list.retain(|old| !keys.iter().any(|key| means(key, old)));
     }
 
-    fn list(&mut self, what: &str, list: &mut Vec<String>, change: &Change<String, String>) {
+    fn edit_list(&mut self, what: &str, list: &mut Vec<String>, change: &Change<String, String>) {
         self.remove(what, list, &change.removed, |key, old| old == key);
         add_missing(list, change.added.iter().cloned());
     }
 
-    fn pairs(&mut self, what: &str, pairs: &mut BTreeMap<String, String>, change: &Change<String, (String, String)>) {
+    fn edit_map(
+        &mut self,
+        what: &str,
+        pairs: &mut BTreeMap<String, String>,
+        change: &Change<String, (String, String)>,
+    ) {
         let mut kept: Vec<(String, String)> = mem::take(pairs).into_iter().collect();
         self.remove(what, &mut kept, &change.removed, |key, old| old.0 == key);
         pairs.extend(kept.into_iter().chain(change.added.iter().cloned()));
     }
 
-    fn files(
+    fn edit_file_references(
         &mut self,
         what: &str,
         files: &mut Vec<BlobReference>,
@@ -350,33 +369,34 @@ impl Editor {
         self.remove(what, files, &change.removed, |key, old| old.name == key);
         let added = change.added.iter().map(read).collect::<Result<Vec<_>>>()?;
         // The same one anew, with another owner or other permissions. Two different ones at one place are refused.
-        put(files, added, |old, new| old.name == new.name && old.target == new.target);
+        upsert(files, added, |old, new| old.name == new.name && old.target == new.target);
         Ok(())
     }
 
-    fn hosts(&mut self, lines: &mut Vec<String>, change: &Change<Host, Host>) {
+    fn edit_hosts(&mut self, lines: &mut Vec<String>, change: &Change<Host, Host>) {
         let in_words = |host: &Host| format!("host {} {}", host.name, host.address).trim_end().to_owned();
-        self.remove_by(lines, &change.removed, |host, line| means_host(host, line), in_words);
+        self.remove_by(lines, &change.removed, |host, line| matches_host(host, line), in_words);
         add_missing(lines, change.added.iter().map(|host| format!("{} {}", host.address, host.name)));
     }
 
-    fn ports(
+    fn edit_ports(
         &mut self,
         ports: &mut Vec<PortConfig>,
         change: &Change<docker::PortConfig, docker::PortConfig>,
     ) -> Result<()> {
-        let read =
-            |ports: &[docker::PortConfig]| ports.iter().map(service_from_docker::port).collect::<Result<Vec<_>>>();
+        let read = |ports: &[docker::PortConfig]| {
+            ports.iter().map(service_from_docker::to_proto_port).collect::<Result<Vec<_>>>()
+        };
         let removed = read(&change.removed)?;
-        self.remove_by(ports, &removed, means_port, port_in_words);
+        self.remove_by(ports, &removed, matches_port, describe_port);
         let which = |port: &PortConfig| (port.protocol, port.target_port, port.published_port);
-        put(ports, read(&change.added)?, |old, new| which(old) == which(new));
+        upsert(ports, read(&change.added)?, |old, new| which(old) == which(new));
         Ok(())
     }
 }
 
 /// Moves a capability one step, as Docker does: between dropped and added lies unspecified.
-fn shift(name: &str, from: &mut Vec<String>, to: &mut Vec<String>) {
+fn move_capability(name: &str, from: &mut Vec<String>, to: &mut Vec<String>) {
     let was_said = from.iter().any(|it| it == name);
     from.retain(|it| it != name);
     if !was_said || from.iter().any(|it| it == "ALL") {
@@ -385,29 +405,29 @@ fn shift(name: &str, from: &mut Vec<String>, to: &mut Vec<String>) {
 }
 
 /// A constraint as it is compared.
-fn bare(rule: &str) -> String {
+fn strip_spaces(rule: &str) -> String {
     rule.replace(' ', "")
 }
 
-fn means_host(removed: &Host, line: &str) -> bool {
+fn matches_host(removed: &Host, line: &str) -> bool {
     let mut words = line.split_whitespace();
     let (address, name) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
     name == removed.name && (removed.address.is_empty() || address == removed.address)
 }
 
-fn means_port(removed: &PortConfig, port: &PortConfig) -> bool {
+fn matches_port(removed: &PortConfig, port: &PortConfig) -> bool {
     removed.target_port == port.target_port
         && removed.protocol == port.protocol
         && (removed.published_port == 0 || removed.published_port == port.published_port)
 }
 
-fn means_option(removed: &str, option: &str) -> bool {
-    let as_stored = privileges::settled(security_option(removed).into_iter().collect());
-    removed == option || removed == subject(option) || as_stored.iter().any(|it| it == option)
+fn matches_security_option(removed: &str, option: &str) -> bool {
+    let as_stored = privileges::normalize_options(security_option(removed).into_iter().collect());
+    removed == option || removed == security_option_key(option) || as_stored.iter().any(|it| it == option)
 }
 
 /// What a security option is about: what stands before its `=`.
-fn subject(option: &str) -> &str {
+fn security_option_key(option: &str) -> &str {
     option.split_once(['=', ':']).map_or(option, |(subject, _)| subject)
 }
 
@@ -421,7 +441,7 @@ fn add_missing(list: &mut Vec<String>, added: impl Iterator<Item = String>) {
 }
 
 /// Inserts items at the position of those they replace, for the same reason.
-fn put<T>(list: &mut Vec<T>, added: Vec<T>, is_same: impl Fn(&T, &T) -> bool) {
+fn upsert<T>(list: &mut Vec<T>, added: Vec<T>, is_same: impl Fn(&T, &T) -> bool) {
     for new in added {
         let place = list.iter().position(|old| is_same(old, &new)).unwrap_or(list.len());
         list.retain(|old| !is_same(old, &new));
@@ -430,16 +450,16 @@ fn put<T>(list: &mut Vec<T>, added: Vec<T>, is_same: impl Fn(&T, &T) -> bool) {
 }
 
 /// The name of `NAME=VALUE`.
-fn name(variable: &str) -> &str {
+fn env_var_name(variable: &str) -> &str {
     variable.split_once('=').map_or(variable, |(name, _)| name)
 }
 
 /// Keeps the last value of each variable, at the place of its first.
-pub fn overridden(variables: impl IntoIterator<Item = String>) -> Vec<String> {
+pub fn dedup_env(variables: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut kept: Vec<String> = Vec::new();
     let mut places = BTreeMap::new();
     for variable in variables {
-        let place = *places.entry(name(&variable).to_owned()).or_insert(kept.len());
+        let place = *places.entry(env_var_name(&variable).to_owned()).or_insert(kept.len());
         match kept.get_mut(place) {
             Some(other) => *other = variable,
             None => kept.push(variable),
@@ -448,7 +468,13 @@ pub fn overridden(variables: impl IntoIterator<Item = String>) -> Vec<String> {
     kept
 }
 
-fn port_in_words(port: &PortConfig) -> String {
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `dedup_env`")]
+pub fn overridden(variables: impl IntoIterator<Item = String>) -> Vec<String> {
+    dedup_env(variables)
+}
+
+fn describe_port(port: &PortConfig) -> String {
     let target = format!("{}/{}", port.target_port, port.protocol().word());
     match port.published_port {
         0 => format!("target port {target}"),
@@ -614,7 +640,7 @@ mod tests {
 
     #[test]
     fn the_last_value_of_a_variable_wins() {
-        assert_eq!(overridden(["A=1", "B=2", "A=3"].map(str::to_owned)), ["A=3", "B=2"]);
+        assert_eq!(dedup_env(["A=1", "B=2", "A=3"].map(str::to_owned)), ["A=3", "B=2"]);
     }
 
     #[test]
@@ -628,7 +654,7 @@ mod tests {
             ("all", "reset", "CAP_BPF ALL/"),
             ("", "bpf", "ALL/CAP_BPF"),
         ] {
-            Edit { cap_add: words(add), cap_drop: words(drop), ..Edit::default() }.capabilities(&mut own);
+            Edit { cap_add: words(add), cap_drop: words(drop), ..Edit::default() }.apply_capabilities(&mut own);
             assert_eq!(format!("{}/{}", own.cap_add.join(" "), own.cap_drop.join(" ")), expected);
         }
     }
@@ -662,11 +688,11 @@ mod tests {
             security_opt: words("label=level:s0 label=type:old no-new-privileges"),
             ..ContainerSpec::default()
         };
-        edit.container(&mut own, &mut Editor::default()).unwrap();
+        edit.apply_to_container(&mut own, &mut Editor::default()).unwrap();
         assert_eq!(own.security_opt, ["label=level:s0", "label=type:new"]);
         let mut asked = vec![port(0), port(0)];
-        edit.number_removed(&mut asked, &[port(30000), port(30001)]).unwrap();
-        Editor::default().ports(&mut asked, &edit.ports).unwrap();
+        edit.resolve_removed_ports(&mut asked, &[port(30000), port(30001)]).unwrap();
+        Editor::default().edit_ports(&mut asked, &edit.ports).unwrap();
         assert_eq!(asked, [port(0)]);
     }
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
 use skep_cluster::api::{ContainerSpec, ImagePlaces, Platform, TaskSpec};
-use skep_image::{ImageId, PullError, PullOptions, Reference, RegistryError, made_for, pin};
+use skep_image::{ImageId, PullError, PullOptions, Reference, RegistryError, image_platforms, pin};
 
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::client::Swarm;
 use crate::error::{Error, Result, chain_of};
 
@@ -27,13 +27,13 @@ pub struct Pinning {
 }
 
 /// The timeout for checking credentials against a registry.
-const TRIAL_PATIENCE: Duration = Duration::from_secs(5);
+const CREDENTIAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of candidate images listed in a warning.
 const CHOICES_MAX: usize = 3;
 
 /// An image shared between nodes: its name with digest, and its platforms.
-type Shared = (Reference, Vec<Platform>);
+type PeerImage = (Reference, Vec<Platform>);
 
 impl Swarm {
     /// Pins the image. If no registry has it, all nodes get this node's copy, or else another node's, with a warning.
@@ -42,16 +42,16 @@ impl Swarm {
     ///
     /// # Errors
     /// The name is none, or the credentials cannot be read.
-    pub(super) async fn settle_image(
+    pub(super) async fn pin_service_image(
         &self,
         task: &mut TaskSpec,
         registries: &PullOptions,
         pinning: Pinning,
     ) -> Result<Option<String>> {
         let container = task.container.get_or_insert_default();
-        let Some(reference) = named(container)? else { return Ok(None) };
+        let Some(reference) = parse_image_reference(container)? else { return Ok(None) };
         if pinning.with_auth {
-            log_in(container, &reference, registries).await?;
+            attach_credentials(container, &reference, registries).await?;
         }
         if !pinning.as_named {
             container.image = reference.familiar();
@@ -65,7 +65,7 @@ impl Swarm {
             Err(error) => {
                 let name = reference.familiar();
                 tracing::info!(image = name, error = chain_of(&error), "cannot resolve the image at a registry");
-                note_refusal(container, &error);
+                mark_credentials_refused(container, &error);
                 let (shared, warning) = self.find_on_nodes(&reference, error.is_retryable()).await;
                 if let Some((pinned, platforms)) = shared {
                     container.image = pinned.familiar();
@@ -77,7 +77,8 @@ impl Swarm {
         if reference.digest().is_none() {
             container.image = reference.with_digest(resolved.digest).familiar();
         }
-        task.placement.get_or_insert_default().platforms = resolved.platforms.into_iter().map(told).collect();
+        task.placement.get_or_insert_default().platforms =
+            resolved.platforms.into_iter().map(to_proto_platform).collect();
         Ok(None)
     }
 
@@ -91,8 +92,8 @@ impl Swarm {
         registries: &PullOptions,
     ) -> Result<Option<String>> {
         let container = task.container.get_or_insert_default();
-        let Some(reference) = named(container)? else { return Ok(None) };
-        log_in(container, &reference, registries).await?;
+        let Some(reference) = parse_image_reference(container)? else { return Ok(None) };
+        attach_credentials(container, &reference, registries).await?;
         let is_refused = self.try_credentials(container, &reference, registries).await;
         let name = reference.familiar_name();
         Ok(is_refused
@@ -109,8 +110,8 @@ impl Swarm {
         if container.registry_auth.is_empty() || self.silent_registries().contains(reference.domain()) {
             return false;
         }
-        match tokio::time::timeout(TRIAL_PATIENCE, skep_image::resolve_digest(reference, registries)).await {
-            Ok(outcome) => outcome.is_err_and(|error| note_refusal(container, &error)),
+        match tokio::time::timeout(CREDENTIAL_CHECK_TIMEOUT, skep_image::resolve_digest(reference, registries)).await {
+            Ok(outcome) => outcome.is_err_and(|error| mark_credentials_refused(container, &error)),
             Err(_) => {
                 self.silent_registries().insert(reference.domain().to_owned());
                 false
@@ -120,25 +121,25 @@ impl Swarm {
 
     /// Finds an image on the nodes that no registry provides; returns it and a warning. With `is_away`, a local image
     /// pulled from the tag's registry is not used: the registry will soon tell the nodes whether there is a newer one.
-    async fn find_on_nodes(&self, reference: &Reference, is_away: bool) -> (Option<Shared>, String) {
+    async fn find_on_nodes(&self, reference: &Reference, is_away: bool) -> (Option<PeerImage>, String) {
         let (engine, tag) = (self.engine().clone(), reference.clone());
-        let known = aside(move || Ok(engine.runtime()?.images().is_of_registry(&tag)?));
+        let known = run_blocking(move || Ok(engine.runtime()?.images().is_from_registry(&tag)?));
         if is_away && reference.digest().is_none() && known.await.unwrap_or_default() {
-            return (None, independently(&reference.familiar()));
+            return (None, unpinned_image_warning(&reference.familiar()));
         }
-        if let Some(shared) = self.offer(reference).await {
-            return (Some(shared), everywhere(&reference.familiar(), "this node"));
+        if let Some(shared) = self.offer_local_image(reference).await {
+            return (Some(shared), shared_image_warning(&reference.familiar(), "this node"));
         }
         let found = self.client().seek_image(reference.canonical()).await.map_err(Error::from);
         let found = found
             .inspect_err(|error| tracing::debug!(error = chain_of(error), "cannot search other nodes for the image"));
-        judge(reference, found.unwrap_or_default())
+        choose_peer_image(reference, found.unwrap_or_default())
     }
 
     /// Has the other nodes find an image that is on this one. `None` if it is not here, or the leader runs an earlier release.
-    async fn offer(&self, reference: &Reference) -> Option<Shared> {
+    async fn offer_local_image(&self, reference: &Reference) -> Option<PeerImage> {
         let (engine, name) = (self.engine().clone(), reference.clone());
-        let found = aside(move || {
+        let found = run_blocking(move || {
             let runtime = engine.runtime()?;
             let images = runtime.images();
             let pinned = match name.digest() {
@@ -147,8 +148,8 @@ impl Swarm {
             };
             let Some(pinned) = pinned else { return Ok(None) };
             let image = images.resolve(&pinned.familiar())?;
-            let platforms = pinned.digest().map(|digest| made_for(images, &image, digest)).transpose()?;
-            Ok(Some((pinned, platforms.into_iter().flatten().map(told).collect())))
+            let platforms = pinned.digest().map(|digest| image_platforms(images, &image, digest)).transpose()?;
+            Ok(Some((pinned, platforms.into_iter().flatten().map(to_proto_platform).collect())))
         });
         let unknown =
             |error: &Error| tracing::debug!(error = chain_of(error), "the image is not offered to other nodes");
@@ -163,7 +164,7 @@ impl Swarm {
 ///
 /// **Only managers are trusted to resolve a tag**, as they can change every service anyway: a compromised worker could
 /// otherwise run its code on all nodes. An image named by digest is the same on any node.
-fn judge(reference: &Reference, found: Vec<ImagePlaces>) -> (Option<Shared>, String) {
+fn choose_peer_image(reference: &Reference, found: Vec<ImagePlaces>) -> (Option<PeerImage>, String) {
     let name = reference.familiar();
     let pinned = |places: ImagePlaces| Some((reference.with_digest(places.digest.parse().ok()?), places));
     let mut found: Vec<(Reference, ImagePlaces)> = found.into_iter().filter_map(pinned).collect();
@@ -171,62 +172,64 @@ fn judge(reference: &Reference, found: Vec<ImagePlaces>) -> (Option<Shared>, Str
     let is_sure = |places: &ImagePlaces| reference.digest().is_some() || !places.managers.is_empty();
     let sure = found.iter().filter(|(_, places)| is_sure(places)).count();
     let warning = match found.as_slice() {
-        [] => return (None, independently(&name)),
+        [] => return (None, unpinned_image_warning(&name)),
         [(pinned, places), others @ ..] if sure == 1 => {
-            let mut warning = everywhere(&name, &holder(places));
+            let mut warning = shared_image_warning(&name, &holder_node_name(places));
             if !others.is_empty() {
-                warning += &format!("Other nodes have other images of that name:\n{}", choices(others));
+                warning += &format!("Other nodes have other images of that name:\n{}", format_choices(others));
             }
             return (Some((pinned.clone(), places.platforms.clone())), warning);
         }
         [(pinned, places)] => format!(
             "image {name} could not be accessed on a registry, and\nno manager has it. Node {} has an image of that name:\nto \
              run that one on all nodes, name it as\n{}\n",
-            holder(places),
+            holder_node_name(places),
             pinned.familiar()
         ),
         several => format!(
             "image {name} could not be accessed on a registry, and\nnodes have different images of that name: to run one of \
              them\non all nodes, name it as one of\n{}",
-            choices(several)
+            format_choices(several)
         ),
     };
     (None, warning)
 }
 
 /// The name of a node that has the image, escaped because the node chooses it and could forge part of the message.
-fn holder(places: &ImagePlaces) -> String {
+fn holder_node_name(places: &ImagePlaces) -> String {
     let name = places.managers.first().or(places.here.first());
     name.map(|name| name.escape_debug().to_string()).unwrap_or_default()
 }
 
 /// A line for each of the first images.
-fn choices(images: &[(Reference, ImagePlaces)]) -> String {
-    let line = |(pinned, places): &(Reference, ImagePlaces)| format!("{} on {}\n", pinned.familiar(), holder(places));
+fn format_choices(images: &[(Reference, ImagePlaces)]) -> String {
+    let line = |(pinned, places): &(Reference, ImagePlaces)| {
+        format!("{} on {}\n", pinned.familiar(), holder_node_name(places))
+    };
     images.iter().take(CHOICES_MAX).map(line).collect()
 }
 
-fn everywhere(name: &str, place: &str) -> String {
+fn shared_image_warning(name: &str, place: &str) -> String {
     format!(
         "image {name} could not be accessed on a registry. Using the local\nimage; all nodes will copy it from {place}.\n"
     )
 }
 
 /// In docker's words.
-fn independently(name: &str) -> String {
+fn unpinned_image_warning(name: &str) -> String {
     format!(
         "image {name} could not be accessed on a registry to record\nits digest. Each node will access {name} \
          independently,\npossibly leading to different nodes running different\nversions of the image.\n"
     )
 }
 
-fn told(skep_image::Platform { os, architecture, .. }: skep_image::Platform) -> Platform {
+fn to_proto_platform(skep_image::Platform { os, architecture, .. }: skep_image::Platform) -> Platform {
     Platform { architecture, os }
 }
 
 /// `None` where the image is given by its id.
-fn named(container: &ContainerSpec) -> Result<Option<Reference>> {
-    if ImageId::whole(&container.image).is_some() {
+fn parse_image_reference(container: &ContainerSpec) -> Result<Option<Reference>> {
+    if ImageId::from_full_id(&container.image).is_some() {
         return Ok(None);
     }
     container.image.parse().map(Some).map_err(|error| Error::bad_argument(chain_of(&error)))
@@ -234,7 +237,7 @@ fn named(container: &ContainerSpec) -> Result<Option<Reference>> {
 
 /// If the registry rejected the credentials, marks them for the managers, so that other services of the account keep
 /// theirs. Returns whether it did.
-fn note_refusal(container: &mut ContainerSpec, failure: &PullError) -> bool {
+fn mark_credentials_refused(container: &mut ContainerSpec, failure: &PullError) -> bool {
     let header = URL_SAFE.decode(&container.registry_auth).unwrap_or_default();
     if let PullError::Registry(RegistryError::Unauthorized { .. } | RegistryError::Denied { .. }) = failure
         && let Ok(mut said) = serde_json::from_slice::<serde_json::Map<_, _>>(&header)
@@ -247,7 +250,11 @@ fn note_refusal(container: &mut ContainerSpec, failure: &PullError) -> bool {
 }
 
 /// Sends the caller's credentials along.
-async fn log_in(container: &mut ContainerSpec, reference: &Reference, registries: &PullOptions) -> Result<()> {
+async fn attach_credentials(
+    container: &mut ContainerSpec,
+    reference: &Reference,
+    registries: &PullOptions,
+) -> Result<()> {
     let given = registries.credentials.as_ref().or(registries.registry_credentials.as_ref());
     let sent = match given {
         Some(given) => Some(given.clone()),
@@ -290,7 +297,7 @@ mod tests {
 
     fn judged(name: &str, found: &[(&str, &[&str])]) -> (Option<String>, String) {
         let found = found.iter().map(|(of, nodes)| places(of, nodes)).collect();
-        let (shared, warning) = judge(&name.parse().unwrap(), found);
+        let (shared, warning) = choose_peer_image(&name.parse().unwrap(), found);
         (shared.map(|(pinned, _)| pinned.familiar()), warning)
     }
 

@@ -9,9 +9,9 @@ use skep_cluster::api::{LogMessage, ServiceLogsRequest, ServiceLogsResponse};
 use skep_cluster::client::{Answers, Client};
 use skep_runtime::LogStream;
 
-use crate::client::{Swarm, unless_missing};
+use crate::client::{Swarm, map_not_found};
 use crate::error::Result;
-use crate::reconnect::ask_again;
+use crate::reconnect::retry_request;
 use crate::time::timestamp;
 
 /// A shorter message without a newline is complete. The log splits lines at 16 KiB, on a character boundary.
@@ -78,8 +78,8 @@ impl Swarm {
             last_ns: BTreeMap::new(),
         };
         let answers = self.client().service_logs(request.clone()).await;
-        let answers = answers.map_err(|error| unless_missing(error, || format!("no such task or service: {name}")))?;
-        let reading = Reading {
+        let answers = answers.map_err(|error| map_not_found(error, || format!("no such task or service: {name}")))?;
+        let reading = ServiceLogReader {
             client: self.client().clone(),
             request,
             answers: Some(answers),
@@ -90,7 +90,7 @@ impl Swarm {
     }
 }
 
-struct Reading {
+struct ServiceLogReader {
     client: Client,
     /// For the next leader, should this one be lost.
     request: ServiceLogsRequest,
@@ -101,17 +101,17 @@ struct Reading {
     begun: BTreeMap<(String, u32), LogMessage>,
 }
 
-impl Reading {
+impl ServiceLogReader {
     async fn next(&mut self) -> Option<Result<ServiceLog>> {
         loop {
             if let Some(said) = self.said.pop_front() {
                 return Some(Ok(said));
             }
             match self.answers.as_mut()?.next().await {
-                Some(Ok(answer)) => self.take(answer),
+                Some(Ok(answer)) => self.push_response(answer),
                 Some(Err(error)) if self.request.follow && error.is_retryable() => {
                     // From the line after the last one on.
-                    match ask_again(error, || self.client.service_logs(self.request.clone())).await {
+                    match retry_request(error, || self.client.service_logs(self.request.clone())).await {
                         Ok(answers) => self.answers = Some(answers),
                         Err(error) => {
                             self.answers = None;
@@ -123,16 +123,16 @@ impl Reading {
                     self.answers = None;
                     return Some(Err(error.into()));
                 }
-                None => return Some(Ok(ServiceLog::Line(shape(self.begun.pop_first()?.1)))),
+                None => return Some(Ok(ServiceLog::Line(to_log_line(self.begun.pop_first()?.1)))),
             }
         }
     }
 
-    fn take(&mut self, answer: ServiceLogsResponse) {
+    fn push_response(&mut self, answer: ServiceLogsResponse) {
         for message in answer.messages {
             let last = self.request.last_ns.entry(message.task_id.clone()).or_insert(message.timestamp_ns);
             *last = message.timestamp_ns.max(*last);
-            self.said.extend(joined(&mut self.begun, message).map(|line| ServiceLog::Line(shape(line))));
+            self.said.extend(reassemble_line(&mut self.begun, message).map(|line| ServiceLog::Line(to_log_line(line))));
         }
         if !answer.notice.is_empty() {
             self.said.push_back(ServiceLog::Notice(answer.notice));
@@ -141,7 +141,7 @@ impl Reading {
 }
 
 /// The line that a message ends, if it does: a log has long ones in parts.
-fn joined(begun: &mut BTreeMap<(String, u32), LogMessage>, message: LogMessage) -> Option<LogMessage> {
+fn reassemble_line(begun: &mut BTreeMap<(String, u32), LogMessage>, message: LogMessage) -> Option<LogMessage> {
     let key = (message.task_id.clone(), message.stream);
     let goes_on = message.data.len() >= PART_BYTES_MIN && !message.data.ends_with(b"\n");
     let line = match begun.remove(&key) {
@@ -158,7 +158,7 @@ fn joined(begun: &mut BTreeMap<(String, u32), LogMessage>, message: LogMessage) 
     Some(line)
 }
 
-fn shape(message: LogMessage) -> ServiceLogLine {
+fn to_log_line(message: LogMessage) -> ServiceLogLine {
     ServiceLogLine {
         service_id: message.service_id,
         task_id: message.task_id,

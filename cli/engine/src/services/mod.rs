@@ -30,24 +30,26 @@ use skep_cluster::api::{
 use skep_cluster::model::{self, UpdateState};
 use skep_common::names::natural_order;
 use skep_image::{PullError, PullOptions};
-use skep_runtime::made_up_name;
+use skep_runtime::generate_name;
 
 use crate::ErrorKind;
-use crate::client::{Swarm, unless_missing};
-pub(crate) use crate::convert::service_from_docker::{log_driver, log_driver_over};
+use crate::client::{Swarm, map_not_found};
+pub(crate) use crate::convert::service_from_docker::{merge_log_driver, to_proto_log_driver};
 use crate::docker::service as docker;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
-pub use defaults::{drop_unheeded, insert_defaults};
+#[allow(deprecated)]
+pub use defaults::drop_unheeded;
+pub use defaults::{drop_ignored_settings, insert_defaults};
 use edit::Edit;
 use image::Pinning;
 pub use skep_cluster::model::{GRACE_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
 
 /// How many generated names are tried if they are taken.
-const NAMES_MAX: usize = 10;
+const NAME_ATTEMPTS_MAX: usize = 10;
 
 /// How often an update is attempted if it conflicts with concurrent updates.
-const CHANGES_MAX: usize = 6;
+const UPDATE_ATTEMPTS_MAX: usize = 6;
 
 /// Which services are asked for.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -66,7 +68,7 @@ impl ListServices {
         self.filters.accept(&["id", "label", "mode", "name", "runtime"])
     }
 
-    fn wants(&self, service: &docker::Service) -> bool {
+    fn matches(&self, service: &docker::Service) -> bool {
         let (filters, spec, empty) = (&self.filters, &service.spec, BTreeMap::new());
         filters.any("id", |id| service.id.starts_with(id))
             && filters.any("name", |name| service.name().starts_with(name))
@@ -115,7 +117,7 @@ impl ValidatedSpec {
     /// # Errors
     /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
     pub fn new(request: &docker::ServiceSpec) -> Result<Self> {
-        let spec = service_from_docker::spec(request)?;
+        let spec = service_from_docker::to_proto_spec(request)?;
         check::check(&spec)?;
         Ok(Self(spec))
     }
@@ -123,7 +125,7 @@ impl ValidatedSpec {
 
 /// What the managers have to know of a change, and cannot tell from the specification.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Purpose {
+enum UpdatePurpose {
     Edit,
     /// It names a number of replicas.
     Scale,
@@ -157,7 +159,7 @@ impl Swarm {
         pinning: Pinning,
     ) -> Result<docker::CreateResponse> {
         let mut effective = request.clone();
-        let ignored = drop_unheeded(&mut effective);
+        let ignored = drop_ignored_settings(&mut effective);
         let mut spec = ValidatedSpec::new(&effective)?;
         self.record_request_form(&mut spec.0, request).await?;
         let mut created = self.create_validated_service(spec, registries, pinning).await?;
@@ -177,41 +179,41 @@ impl Swarm {
         registries: &PullOptions,
         pinning: Pinning,
     ) -> Result<docker::CreateResponse> {
-        let warning = self.settle_image(spec.task.get_or_insert_default(), registries, pinning).await?;
-        let unbalanced = self.unbalanced(&ServiceSpec::default(), &spec).await?;
-        let warnings: Vec<String> = check::turned_round(&spec)
+        let warning = self.pin_service_image(spec.task.get_or_insert_default(), registries, pinning).await?;
+        let unbalanced = self.balance_warning(&ServiceSpec::default(), &spec).await?;
+        let warnings: Vec<String> = check::start_first_warning(&spec)
             .into_iter()
-            .chain(check::raised_cpu_limit(&spec))
+            .chain(check::cpu_limit_warning(&spec))
             .chain(unbalanced)
             .chain(warning)
             .collect();
-        let id = self.make_service(spec).await?.id;
+        let id = self.create_with_default_name(spec).await?.id;
         Ok(docker::CreateResponse { id, warnings: (!warnings.is_empty()).then_some(warnings) })
     }
 
     /// The warning for a service that switches to least-connections, which not every node supports.
-    async fn unbalanced(&self, before: &ServiceSpec, spec: &ServiceSpec) -> Result<Option<String>> {
+    async fn balance_warning(&self, before: &ServiceSpec, spec: &ServiceSpec) -> Result<Option<String>> {
         let is_counted = |spec: &ServiceSpec| {
             spec.endpoint.as_ref().is_some_and(|endpoint| endpoint.balance() == Balance::LeastConnections)
         };
         if is_counted(before) || !is_counted(spec) {
             return Ok(None);
         }
-        Ok(check::uncounted(&self.client().list_nodes(ListNodesRequest {}).await?.nodes))
+        Ok(check::least_connections_warning(&self.client().list_nodes(ListNodesRequest {}).await?.nodes))
     }
 
     /// Makes a service as it is specified; one without a name gets a made-up one.
-    async fn make_service(&self, mut spec: ServiceSpec) -> Result<Service> {
+    async fn create_with_default_name(&self, mut spec: ServiceSpec) -> Result<Service> {
         let nameless = spec.annotations.get_or_insert_default().name.is_empty();
         let mut attempt = 0;
         loop {
             if nameless {
-                spec.annotations.get_or_insert_default().name = made_up_name(attempt);
+                spec.annotations.get_or_insert_default().name = generate_name(attempt);
             }
             let request = CreateServiceRequest { spec: Some(spec.clone()) };
             attempt += 1;
             match self.client().create_service(request).await {
-                Err(error) if nameless && attempt < NAMES_MAX && error.kind() == ErrorKind::Conflict => {}
+                Err(error) if nameless && attempt < NAME_ATTEMPTS_MAX && error.kind() == ErrorKind::Conflict => {}
                 made => return Ok(made?.service.unwrap_or_default()),
             }
         }
@@ -223,12 +225,12 @@ impl Swarm {
     /// [`ErrorKind::NotFound`].
     pub async fn service(&self, name: &str) -> Result<docker::Service> {
         let found = self.get_service(name).await?;
-        let mut service = service_to_docker::service(&found.service.unwrap_or_default(), None);
+        let mut service = service_to_docker::to_docker_service(&found.service.unwrap_or_default(), None);
         if let Some(status) = &mut service.job_status {
-            status.runs =
-                Some(found.runs.iter().map(service_to_docker::run).collect()).filter(|runs: &Vec<_>| !runs.is_empty());
+            status.runs = Some(found.runs.iter().map(service_to_docker::to_docker_job_run).collect())
+                .filter(|runs: &Vec<_>| !runs.is_empty());
         }
-        let kept: Vec<_> = found.kept_ports.iter().map(service_to_docker::kept_port).collect();
+        let kept: Vec<_> = found.kept_ports.iter().map(service_to_docker::to_docker_kept_port).collect();
         service.endpoint.kept_ports = Some(kept).filter(|kept| !kept.is_empty());
         Ok(service)
     }
@@ -240,7 +242,7 @@ impl Swarm {
     async fn get_service(&self, name: &str) -> Result<GetServiceResponse> {
         let request = GetServiceRequest { r#ref: name.to_owned() };
         let found = self.client().get_service(request).await;
-        found.map_err(|error| unless_missing(error, || no_service(name)))
+        found.map_err(|error| map_not_found(error, || not_found_message(name)))
     }
 
     /// The services that are asked for, by name, each with the counts of its tasks.
@@ -253,9 +255,9 @@ impl Swarm {
         let counts = listed.counts.into_iter().map(Some).chain(std::iter::repeat(None));
         let all = listed.services.iter().zip(counts);
         let mut services: Vec<docker::Service> = all
-            .map(|(service, counts)| service_to_docker::service(service, Some(counts.unwrap_or_default())))
+            .map(|(service, counts)| service_to_docker::to_docker_service(service, Some(counts.unwrap_or_default())))
             .collect();
-        services.retain(|service| request.wants(service));
+        services.retain(|service| request.matches(service));
         services.sort_by(|a, b| natural_order(a.name(), b.name()));
         Ok(services)
     }
@@ -274,7 +276,7 @@ impl Swarm {
         pinning: Pinning,
     ) -> Result<Changed> {
         let mut warnings = Vec::new();
-        let purpose = if edit.scales() { Purpose::Scale } else { Purpose::Edit };
+        let purpose = if edit.scales() { UpdatePurpose::Scale } else { UpdatePurpose::Edit };
         let changed = self.change_service(name, purpose, async |service, spec| {
             warnings = self.edit_spec(service, spec, edit, &registries, pinning).await?;
             Ok(())
@@ -285,7 +287,7 @@ impl Swarm {
 
     /// Gives a service the caller's credentials for its registry, and nothing else.
     pub(crate) async fn renew_credentials(&self, name: &str, registries: &PullOptions) -> Result<()> {
-        let renewed = self.change_service(name, Purpose::LogIn, async |_, spec| {
+        let renewed = self.change_service(name, UpdatePurpose::LogIn, async |_, spec| {
             self.send_credentials(spec.task.get_or_insert_default(), registries).await.map(drop)
         });
         renewed.await.map(drop)
@@ -309,15 +311,15 @@ impl Swarm {
             // A service that stops autoscaling keeps its current number of tasks.
             mode.replicas = skep_cluster::model::Service::from(service.clone()).scaled(mode.replicas);
         }
-        let turned_round = check::turned_round(spec).filter(|_| check::turned_round(&present).is_none());
-        let unbalanced = self.unbalanced(&present, spec).await?;
+        let turned_round = check::start_first_warning(spec).filter(|_| check::start_first_warning(&present).is_none());
+        let unbalanced = self.balance_warning(&present, spec).await?;
         if pinning.with_previous_auth && !pinning.with_auth {
             let name = present.annotations.clone().unwrap_or_default().name;
-            keep_login(spec, previous(service, &name)?);
+            copy_registry_auth(spec, previous_spec(service, &name)?);
         }
         let (task, mut warning) = (spec.task.get_or_insert_default(), None);
         if edit.image().is_some() {
-            let unresolved = self.settle_image(task, &registries()?, pinning).await?;
+            let unresolved = self.pin_service_image(task, &registries()?, pinning).await?;
             warning = unresolved.map(|warning| image::keep_digest(task, present.task.as_ref(), warning));
         } else if pinning.with_auth {
             warning = self.send_credentials(task, &registries()?).await?;
@@ -325,7 +327,7 @@ impl Swarm {
         Ok(missing
             .into_iter()
             .chain(turned_round)
-            .chain(check::raised_cpu_limit(spec))
+            .chain(check::cpu_limit_warning(spec))
             .chain(unbalanced)
             .chain(warning)
             .collect())
@@ -335,7 +337,7 @@ impl Swarm {
     async fn change_service(
         &self,
         name: &str,
-        purpose: Purpose,
+        purpose: UpdatePurpose,
         mut edit: impl AsyncFnMut(&Service, &mut ServiceSpec) -> Result<()>,
     ) -> Result<Service> {
         let mut attempt = 0;
@@ -344,10 +346,11 @@ impl Swarm {
             let mut spec = service.spec.clone().unwrap_or_default();
             edit(&service, &mut spec).await?;
             attempt += 1;
-            let (scales, only_logs_in) = (purpose == Purpose::Scale, purpose == Purpose::LogIn);
-            let request = UpdateServiceRequest { spec: Some(spec), scales, only_logs_in, ..of_version(&service) };
+            let (scales, only_logs_in) = (purpose == UpdatePurpose::Scale, purpose == UpdatePurpose::LogIn);
+            let request =
+                UpdateServiceRequest { spec: Some(spec), scales, only_logs_in, ..versioned_update_request(&service) };
             match self.client().update_service(request).await {
-                Err(error) if attempt < CHANGES_MAX && error.kind() == ErrorKind::OutOfSequence => {}
+                Err(error) if attempt < UPDATE_ATTEMPTS_MAX && error.kind() == ErrorKind::OutOfSequence => {}
                 changed => return Ok(changed?.service.unwrap_or_default()),
             }
         }
@@ -358,7 +361,7 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] for a global service.
     pub async fn scale_service(&self, name: &str, replicas: u64) -> Result<Changed> {
-        let scaled = self.change_service(name, Purpose::Scale, async |_, spec| match &mut spec.mode {
+        let scaled = self.change_service(name, UpdatePurpose::Scale, async |_, spec| match &mut spec.mode {
             Some(service_spec::Mode::Replicated(mode)) => {
                 mode.replicas = replicas;
                 Ok(())
@@ -389,13 +392,13 @@ impl Swarm {
     pub async fn step_service(&self, name: &str, step: Step) -> Result<Changed> {
         let service = self.find_service(name).await?;
         if step == Step::RollBack {
-            previous(&service, name)?;
+            previous_spec(&service, name)?;
         }
         let request = UpdateServiceRequest {
             rollback: step == Step::RollBack,
             promote: step == Step::Promote,
             abort: step == Step::Abort,
-            ..of_version(&service)
+            ..versioned_update_request(&service)
         };
         let changed = self.client().update_service(request).await?.service.unwrap_or_default();
         Ok(Changed { id: changed.id, warnings: Vec::new() })
@@ -409,7 +412,7 @@ impl Swarm {
     pub async fn rebalance_service(&self, name: &str, parallelism: u64) -> Result<Changed> {
         let request = RebalanceServiceRequest { r#ref: name.to_owned(), parallelism };
         let asked = self.client().rebalance_service(request).await;
-        let id = asked.map_err(|error| unless_missing(error, || no_service(name)))?.id;
+        let id = asked.map_err(|error| map_not_found(error, || not_found_message(name)))?.id;
         Ok(Changed { id, warnings: Vec::new() })
     }
 
@@ -418,7 +421,7 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotFound`] when the service is removed, [`ErrorKind::Unavailable`] when the managers go away,
     /// [`ErrorKind::Conflict`] where the moves were given up.
-    pub async fn rebalanced(&self, service: &str) -> Result<u64> {
+    pub async fn wait_for_rebalance(&self, service: &str) -> Result<u64> {
         let mut watched = self.watch_changes(service).await?;
         while let Some(message) = watched.next().await {
             let seen = message?;
@@ -427,7 +430,7 @@ impl Swarm {
             };
             let last = service.rebalance.unwrap_or_default();
             if last.completed_at_ns >= last.requested_at_ns {
-                return self.check_moves(service.into(), last.requested_at_ns).await.map(|()| last.moved);
+                return self.check_rebalance_outcome(service.into(), last.requested_at_ns).await.map(|()| last.moved);
             }
         }
         Err(Error::new(
@@ -436,8 +439,14 @@ impl Swarm {
         ))
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `wait_for_rebalance`")]
+    pub async fn rebalanced(&self, service: &str) -> Result<u64> {
+        self.wait_for_rebalance(service).await
+    }
+
     /// Says why moves that were asked for at that time have ended early, if they have.
-    async fn check_moves(&self, service: model::Service, requested_at_ns: i64) -> Result<()> {
+    async fn check_rebalance_outcome(&self, service: model::Service, requested_at_ns: i64) -> Result<()> {
         let name = &service.spec.annotations.name;
         let given_up = |why: String| Err(Error::conflict(format!("service {name}: no more tasks are moved, as {why}")));
         let state = service.update_status.as_ref().map(|status| status.state);
@@ -447,7 +456,7 @@ impl Swarm {
         let request = ListTasksRequest { service_ids: vec![service.id.to_string()], ..ListTasksRequest::default() };
         let tasks = self.client().list_tasks(request).await?.tasks;
         let tasks: Vec<model::Task> = tasks.into_iter().map(Into::into).collect();
-        match model::Task::ends_moves(&tasks, requested_at_ns) {
+        match model::Task::should_stop_rebalance(&tasks, requested_at_ns) {
             true => given_up(format!("one of them fails: see `skep service ps {name}`")),
             false => Ok(()),
         }
@@ -460,24 +469,24 @@ impl Swarm {
     pub async fn remove_service(&self, name: &str) -> Result<()> {
         let request = RemoveServiceRequest { r#ref: name.to_owned() };
         let removed = self.client().remove_service(request).await;
-        removed.map(|_| ()).map_err(|error| unless_missing(error, || no_service(name)))
+        removed.map(|_| ()).map_err(|error| map_not_found(error, || not_found_message(name)))
     }
 }
 
 /// An update request for the observed version of the service.
-fn of_version(seen: &Service) -> UpdateServiceRequest {
+fn versioned_update_request(seen: &Service) -> UpdateServiceRequest {
     let version = seen.meta.unwrap_or_default().version;
     UpdateServiceRequest { r#ref: seen.id.clone(), version, ..UpdateServiceRequest::default() }
 }
 
 /// What a service was before its last change.
-fn previous<'a>(service: &'a Service, name: &str) -> Result<&'a ServiceSpec> {
+fn previous_spec<'a>(service: &'a Service, name: &str) -> Result<&'a ServiceSpec> {
     let missing = || Error::bad_argument(format!("service {name} does not have a previous spec"));
     service.previous_spec.as_ref().ok_or_else(missing)
 }
 
 /// Copies the registry credentials from another specification.
-fn keep_login(spec: &mut ServiceSpec, other: &ServiceSpec) {
+fn copy_registry_auth(spec: &mut ServiceSpec, other: &ServiceSpec) {
     let other = other.task.as_ref().and_then(|task| task.container.as_ref());
     let (auth, login) =
         other.map(|other| (other.registry_auth.clone(), other.registry_login.clone())).unwrap_or_default();
@@ -486,7 +495,7 @@ fn keep_login(spec: &mut ServiceSpec, other: &ServiceSpec) {
 }
 
 /// Docker's words for a service that is not there.
-fn no_service(name: &str) -> String {
+fn not_found_message(name: &str) -> String {
     format!("service {name} not found")
 }
 
@@ -505,7 +514,7 @@ mod tests {
         service.spec.name = Some("web".to_owned());
         service.spec.labels = Some([("a".to_owned(), "b".to_owned())].into());
         service.spec.mode.global = Some(crate::docker::Empty {});
-        Ok(request.wants(&service))
+        Ok(request.matches(&service))
     }
 
     #[test]

@@ -36,12 +36,12 @@ impl Engine {
         let tasks = swarm.list_tasks(&running).await?;
         let nodes = swarm.list_nodes(&ListNodes::default()).await?.into_iter();
         let nodes = nodes.map(|node| (node.id, node.status.addr.unwrap_or_default())).collect();
-        Ok(shown(network, &services, &tasks, &nodes))
+        Ok(services_json(network, &services, &tasks, &nodes))
     }
 }
 
 /// Services by name; `nodes` has the nodes' addresses by their ids.
-fn shown(
+fn services_json(
     network: &str,
     services: &[Service],
     tasks: &[ListedTask],
@@ -51,12 +51,12 @@ fn shown(
     for service in services {
         let own = tasks.iter().map(|listed| &listed.task).filter(|task| task.service_id.as_ref() == Some(&service.id));
         let own = own.filter_map(|task| Some((task, address_on(network, task)?)));
-        let running: Vec<Value> = own.map(|(task, address)| of_task(service.name(), task, address, nodes)).collect();
+        let running: Vec<Value> = own.map(|(task, address)| task_json(service.name(), task, address, nodes)).collect();
         let mut addresses = service.endpoint.virtual_ips.iter().flatten();
         let address = addresses.find(|address| address.network_id.as_deref() == Some(network));
         if address.is_some() || !running.is_empty() {
-            let ports: Vec<String> = service.endpoint.ports.iter().flatten().map(port).collect();
-            let address = bare(address.and_then(|address| address.addr.as_deref()).unwrap_or_default());
+            let ports: Vec<String> = service.endpoint.ports.iter().flatten().map(format_port).collect();
+            let address = strip_prefix_len(address.and_then(|address| address.addr.as_deref()).unwrap_or_default());
             let entry = json!({ "VIP": address, "Ports": ports, "LocalLBIndex": 0, "Tasks": running });
             all.insert(service.name().to_owned(), entry);
         }
@@ -64,7 +64,7 @@ fn shown(
     all
 }
 
-fn of_task(service: &str, task: &Task, address: &str, nodes: &BTreeMap<String, String>) -> Value {
+fn task_json(service: &str, task: &Task, address: &str, nodes: &BTreeMap<String, String>) -> Value {
     let node = task.node_id.as_ref().and_then(|id| nodes.get(id));
     json!({
         "Name": format!("{}.{}", task.name_in(service), task.id),
@@ -77,15 +77,15 @@ fn of_task(service: &str, task: &Task, address: &str, nodes: &BTreeMap<String, S
 fn address_on<'a>(network: &str, task: &'a Task) -> Option<&'a str> {
     let mut attached = task.networks_attachments.iter().flatten();
     let found = attached.find(|attachment| attachment.network.get("ID").and_then(Value::as_str) == Some(network))?;
-    found.addresses.iter().flatten().next().map(|address| bare(address))
+    found.addresses.iter().flatten().next().map(|address| strip_prefix_len(address))
 }
 
 /// Without the length of its prefix.
-fn bare(address: &str) -> &str {
+fn strip_prefix_len(address: &str) -> &str {
     address.split('/').next().unwrap_or_default()
 }
 
-fn port(port: &PortConfig) -> String {
+fn format_port(port: &PortConfig) -> String {
     let number = |port: Option<u32>| port.unwrap_or_default();
     format!("Target: {}, Publish: {}", number(port.target_port), number(port.published_port))
 }
@@ -109,7 +109,7 @@ mod tests {
         let task = json!({ "ID": "t", "ServiceID": "web", "Slot": 1, "NodeID": "n", "NetworksAttachments": attached });
         let task = ListedTask { task: serde_json::from_value(task).unwrap(), ..ListedTask::default() };
         let nodes = BTreeMap::from([("n".to_owned(), "10.99.0.1".to_owned())]);
-        let told = shown("app", &services, &[task], &nodes);
+        let told = services_json("app", &services, &[task], &nodes);
         assert_eq!(
             Value::Object(told),
             json!({ "web": {

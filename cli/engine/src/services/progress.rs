@@ -12,16 +12,16 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use skep_cluster::api::{RestartCondition, WatchServiceRequest, WatchServiceResponse};
 use skep_cluster::model::{
-    MONITOR_DEFAULT_NS, Mode, NOT_ADJUSTED, Node, NodeId, Place, Service, Task, TaskId, TaskState, UpdateState,
+    MONITOR_DEFAULT_NS, Mode, NOT_ADJUSTED, Node, NodeId, Service, Task, TaskId, TaskSlot, TaskState, UpdateState,
     is_dirty,
 };
 use tokio::time::{Instant, Interval, interval};
 
 use crate::ErrorKind;
 use crate::client::Swarm;
-use crate::convert::enum_names::Word;
+use crate::convert::enum_names::EnumName;
 use crate::error::{Error, Result};
-use crate::reconnect::ask_again;
+use crate::reconnect::retry_request;
 use crate::time::{rfc3339, timestamp};
 
 /// How often the remaining seconds are reported.
@@ -121,10 +121,10 @@ impl Swarm {
     /// [`ErrorKind::NotFound`]. The stream ends with an error when the update is paused, a job has failed for good, the
     /// service is removed or the managers go away.
     pub async fn follow_service(&self, service: &str) -> Result<Progresses> {
-        let follower = Follower {
+        let follower = ProgressStream {
             service: service.to_owned(),
             watched: self.watch_changes(service).await?,
-            newest: Seen::default(),
+            newest: ServiceSnapshot::default(),
             is_told: false,
             tick: interval(TICK),
             convergence: Convergence::default(),
@@ -157,7 +157,7 @@ impl Swarm {
                 let again = match answers.next().await? {
                     Ok(message) => return Some((Ok(message), Some((client, request, answers)))),
                     Err(error) if error.is_retryable() => {
-                        ask_again(error, || client.watch_service(request.clone())).await
+                        retry_request(error, || client.watch_service(request.clone())).await
                     }
                     Err(error) => Err(error),
                 };
@@ -179,11 +179,11 @@ impl Swarm {
         let mut unsettled = Vec::new();
         for service in services {
             let request = WatchServiceRequest { r#ref: service.clone(), ..WatchServiceRequest::default() };
-            let mut seen = Seen::default();
+            let mut seen = ServiceSnapshot::default();
             if let Some(message) = self.client().watch_service(request).await?.next().await {
-                seen.take(message?);
+                seen.apply(message?);
             }
-            if !seen.is_settled(Timestamp::now()) {
+            if !seen.has_converged(Timestamp::now()) {
                 unsettled.push(service.clone());
             }
         }
@@ -193,16 +193,16 @@ impl Swarm {
 
 /// The observed state of a service, as model types.
 #[derive(Debug, Default)]
-struct Seen {
+struct ServiceSnapshot {
     /// None before anything was told, and once it was removed.
     service: Option<Service>,
     tasks: BTreeMap<TaskId, Task>,
     nodes: BTreeMap<NodeId, Node>,
 }
 
-impl Seen {
+impl ServiceSnapshot {
     /// Applies a watch message.
-    fn take(&mut self, message: WatchServiceResponse) {
+    fn apply(&mut self, message: WatchServiceResponse) {
         // Managers of earlier releases tell everything each time.
         if !message.changes {
             *self = Self::default();
@@ -214,10 +214,10 @@ impl Seen {
     }
 
     /// Whether there is nothing left to wait for.
-    fn is_settled(&self, now: Timestamp) -> bool {
+    fn has_converged(&self, now: Timestamp) -> bool {
         let (Some(service), mut convergence) = (&self.service, Convergence::default()) else { return false };
         let Ok(has_ended) = convergence.step(self, Instant::now(), &mut VecDeque::new()) else { return false };
-        let monitor = monitor(service, convergence.rolling_back);
+        let monitor = monitor_period(service, convergence.rolling_back);
         // A task in a crash loop is also running now and then.
         let has_lasted = |task: &&Task| {
             timestamp(task.status.applied_at_ns)
@@ -234,15 +234,16 @@ impl Seen {
             _ => !newest.is_empty(),
         };
         let is_at_rest = !service.spec.mode.is_job() && !service.phase().is_active();
-        has_ended || is_at_rest && are_all_there && newest.values().all(is_well) && !are_all_old(service, self)
+        has_ended
+            || is_at_rest && are_all_there && newest.values().all(is_well) && !are_all_tasks_outdated(service, self)
     }
 }
 
 /// What a stream of events holds between two of them.
-struct Follower {
+struct ProgressStream {
     service: String,
     watched: BoxStream<'static, Result<WatchServiceResponse>>,
-    newest: Seen,
+    newest: ServiceSnapshot,
     /// Whether the managers have said anything.
     is_told: bool,
     tick: Interval,
@@ -252,7 +253,7 @@ struct Follower {
     ended: bool,
 }
 
-impl Follower {
+impl ProgressStream {
     async fn next(&mut self) -> Option<Result<Event>> {
         loop {
             if let Some(event) = self.events.pop_front() {
@@ -266,16 +267,16 @@ impl Follower {
                 self.ended = true;
                 return Some(Err(failure));
             }
-            self.failure = self.look().await.err();
+            self.failure = self.poll_once().await.err();
         }
     }
 
-    async fn look(&mut self) -> Result<()> {
+    async fn poll_once(&mut self) -> Result<()> {
         tokio::select! {
             // Cancel-safe: a message is either taken whole or still in the stream.
             message = self.watched.next() => match message {
                 Some(message) => {
-                    self.newest.take(message?);
+                    self.newest.apply(message?);
                     self.is_told = true;
                 }
                 None => return Err(Error::new(ErrorKind::Unavailable, format!(
@@ -303,7 +304,7 @@ struct Convergence {
 
 impl Convergence {
     /// Looks at one state of the service; true at the end.
-    fn step(&mut self, seen: &Seen, now: Instant, events: &mut VecDeque<Event>) -> Result<bool> {
+    fn step(&mut self, seen: &ServiceSnapshot, now: Instant, events: &mut VecDeque<Event>) -> Result<bool> {
         let Some(service) = &seen.service else {
             return Err(Error::not_found("the service was removed"));
         };
@@ -317,27 +318,27 @@ impl Convergence {
         }
         self.follow_update(service, events)?;
         if let Some(status) = service.update_status.as_ref().filter(|status| status.state == UpdateState::Canary) {
-            let growth = growth(service, seen);
+            let growth = canary_scale_progress(service, seen);
             let is_there = growth.is_none();
             if !is_there {
-                events.extend(obstacle(seen).map(Event::Updating));
+                events.extend(pending_reason(seen).map(Event::Updating));
             }
             events.push_back(growth.unwrap_or_else(|| Event::Canary(status.message.clone())));
             return Ok(is_there);
         }
-        let monitor = monitor(service, self.rolling_back);
+        let monitor = monitor_period(service, self.rolling_back);
         if let Some(since) = self.converged_at
             && now.duration_since(since) >= monitor
         {
-            check_end(service, seen)?;
+            check_final_state(service, seen)?;
             events.push_back(Event::Converged(service.id.to_string()));
             events.extend(self.last_word.take().map(Event::RolledBack));
             return Ok(true);
         }
-        match (self.show(service, seen, events), self.converged_at) {
+        match (self.push_task_events(service, seen, events), self.converged_at) {
             (true, since) => {
                 let since = *self.converged_at.insert(since.unwrap_or(now));
-                events.push_back(Event::Verifying(seconds(monitor.saturating_sub(now.duration_since(since)))));
+                events.push_back(Event::Verifying(ceil_seconds(monitor.saturating_sub(now.duration_since(since)))));
             }
             (false, Some(_)) => {
                 events.push_back(Event::Unstable);
@@ -381,7 +382,7 @@ impl Convergence {
     }
 
     /// Shows the tasks; true when all that should run do.
-    fn show(&self, service: &Service, seen: &Seen, events: &mut VecDeque<Event>) -> bool {
+    fn push_task_events(&self, service: &Service, seen: &ServiceSnapshot, events: &mut VecDeque<Event>) -> bool {
         let newest = newest_by_place(service, seen);
         let replicas = match service.spec.mode {
             Mode::Replicated(replicas) => Some(service.scaled(replicas)),
@@ -393,49 +394,50 @@ impl Convergence {
         let on_nodes = replicas.is_none();
         if on_nodes && newest.is_empty() {
             events.push_back(Event::NoTasks);
-            return are_all_old(service, seen) && !service.phase().is_active();
+            return are_all_tasks_outdated(service, seen) && !service.phase().is_active();
         }
-        let tasks = newest.iter().map(|(place, task)| progress(place, task, &seen.nodes)).collect();
+        let tasks = newest.iter().map(|(place, task)| task_progress(place, task, &seen.nodes)).collect();
         events.push_back(Event::Tasks(Tasks { expected, on_nodes, steps: STEPS, tasks }));
         events.push_back(Event::Overall { running, expected, rolling_back: self.rolling_back });
-        let ended = newest.values().filter(|task| has_ended_for_good(service, task)).count();
+        let ended = newest.values().filter(|task| is_finished_without_restart(service, task)).count();
         running + ended == expected && !service.phase().is_active()
     }
 }
 
 /// The progress of a service that scales up while its canary waits. Old tasks that keep failing are not waited for: the
 /// canary may fix them.
-fn growth(service: &Service, seen: &Seen) -> Option<Event> {
+fn canary_scale_progress(service: &Service, seen: &ServiceSnapshot) -> Option<Event> {
     let Mode::Replicated(replicas) = service.spec.mode else { return None };
     let expected = usize::try_from(service.scaled(replicas)).unwrap_or(usize::MAX);
     let is_there = |task: &&Task| {
         let is_coming = task.state() < TaskState::Running && task.made_at_version >= service.spec_version;
         task.desired_state != TaskState::Remove && !is_coming
     };
-    let running = seen.tasks.values().filter(is_there).map(Task::place).collect::<BTreeSet<_>>().len();
+    let running = seen.tasks.values().filter(is_there).map(Task::task_slot).collect::<BTreeSet<_>>().len();
     (running < expected).then_some(Event::Overall { running, expected, rolling_back: false })
 }
 
 /// Why a task that is wanted does not get to run, if one says so.
-fn obstacle(seen: &Seen) -> Option<String> {
+fn pending_reason(seen: &ServiceSnapshot) -> Option<String> {
     let coming = seen.tasks.values().filter(|task| task.is_wanted() && task.state() < TaskState::Running);
     coming.flat_map(|task| [&task.status.err, &task.waits_for]).find(|reason| !reason.is_empty()).cloned()
 }
 
 /// Whether an update has had to pass over every task.
-fn are_all_old(service: &Service, seen: &Seen) -> bool {
+fn are_all_tasks_outdated(service: &Service, seen: &ServiceSnapshot) -> bool {
     let newest = newest_by_place(service, seen);
     if !newest.is_empty() {
         return newest.values().all(|task| is_dirty(service, task, seen.nodes.get(&task.node_id)));
     }
     // Those of a global service do not count for their places.
     let wanted = || seen.tasks.values().filter(|task| task.slot == 0 && task.is_wanted());
-    let stays = |task: &Task| seen.nodes.get(&task.node_id).is_some_and(|it| service.passes_over(&task.place(), it));
+    let stays =
+        |task: &Task| seen.nodes.get(&task.node_id).is_some_and(|it| service.update_skips_slot(&task.task_slot(), it));
     wanted().next().is_some() && wanted().all(stays)
 }
 
 /// Whether the task ended by itself or with its node, and its restart policy will not replace it.
-fn has_ended_for_good(service: &Service, task: &Task) -> bool {
+fn is_finished_without_restart(service: &Service, task: &Task) -> bool {
     let is_limited = task.spec.restart.is_some_and(|it| it.condition != RestartCondition::Any || it.max_attempts > 0);
     let runs_once = task.slot > 0 && task.spec.restart.is_some_and(|it| it.condition == RestartCondition::None);
     let has_ended = runs_once || matches!(task.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected);
@@ -444,8 +446,8 @@ fn has_ended_for_good(service: &Service, task: &Task) -> bool {
 }
 
 /// Returns an error if a service that will not change any more ended in a bad state.
-fn check_end(service: &Service, seen: &Seen) -> Result<()> {
-    if are_all_old(service, seen) {
+fn check_final_state(service: &Service, seen: &ServiceSnapshot) -> Result<()> {
+    if are_all_tasks_outdated(service, seen) {
         return Err(Error::conflict("no task is updated until its node takes tasks again: see `skep node ls`"));
     }
     for task in newest_by_place(service, seen).into_values() {
@@ -456,7 +458,7 @@ fn check_end(service: &Service, seen: &Seen) -> Result<()> {
                 "task {id} still runs with its old settings: {reason}; change that, or roll it back"
             )));
         }
-        if task.state() != TaskState::Complete && has_ended_for_good(service, task) {
+        if task.state() != TaskState::Complete && is_finished_without_restart(service, task) {
             return Err(Error::conflict(format!(
                 "task {id} has failed, and its restart policy does not restart it: {reason}"
             )));
@@ -466,12 +468,12 @@ fn check_end(service: &Service, seen: &Seen) -> Result<()> {
 }
 
 /// Shows a job's present iteration; true when it is done.
-fn follow_job(service: &Service, seen: &Seen, events: &mut VecDeque<Event>) -> Result<bool> {
-    let mut places: BTreeMap<Place, &Task> = BTreeMap::new();
+fn follow_job(service: &Service, seen: &ServiceSnapshot, events: &mut VecDeque<Event>) -> Result<bool> {
+    let mut places: BTreeMap<TaskSlot, &Task> = BTreeMap::new();
     for task in seen.tasks.values().filter(|task| task.job_iteration == service.job_iteration()) {
         let rank = |task: &Task| (task.has_completed(), task.made_at_version, task.meta.created_at_ns);
-        if places.get(&task.place()).is_none_or(|other| rank(other) < rank(task)) {
-            places.insert(task.place(), task);
+        if places.get(&task.task_slot()).is_none_or(|other| rank(other) < rank(task)) {
+            places.insert(task.task_slot(), task);
         }
     }
     let has_failed = |task: &Task| matches!(task.state(), TaskState::Failed | TaskState::Rejected);
@@ -492,8 +494,8 @@ fn follow_job(service: &Service, seen: &Seen, events: &mut VecDeque<Event>) -> R
     }
     let tasks = places.iter().map(|(place, task)| Progress {
         state: Some(task.state().word().to_owned()),
-        step: if task.has_completed() { JOB_STEPS } else { step_of(task.state()) },
-        ..progress(place, task, &seen.nodes)
+        step: if task.has_completed() { JOB_STEPS } else { progress_step(task.state()) },
+        ..task_progress(place, task, &seen.nodes)
     });
     events.push_back(Event::Tasks(Tasks {
         expected,
@@ -514,10 +516,10 @@ fn follow_job(service: &Service, seen: &Seen, events: &mut VecDeque<Event>) -> R
     Ok(false)
 }
 
-fn progress(place: &Place, task: &Task, nodes: &BTreeMap<NodeId, Node>) -> Progress {
+fn task_progress(place: &TaskSlot, task: &Task, nodes: &BTreeMap<NodeId, Node>) -> Progress {
     let (place, node) = match place {
-        Place::Slot(slot) => (format!("{slot:020}"), None),
-        Place::Node(id) => {
+        TaskSlot::Slot(slot) => (format!("{slot:020}"), None),
+        TaskSlot::Node(id) => {
             let node = nodes.get(id).filter(|node| node.description.is_some());
             (id.to_string(), Some(node.map_or(id.to_string(), |node| node.hostname().to_owned())))
         }
@@ -527,14 +529,14 @@ fn progress(place: &Place, task: &Task, nodes: &BTreeMap<NodeId, Node>) -> Progr
         place,
         node,
         state: on_its_way.then(|| task.state().word().to_owned()),
-        step: step_of(task.state()),
+        step: progress_step(task.state()),
         error: if task.status.err.is_empty() { task.waits_for.clone() } else { task.status.err.clone() },
     }
 }
 
 /// The task that counts in each place: of this specification, the one wanted most, the newest.
-fn newest_by_place<'a>(service: &Service, seen: &'a Seen) -> BTreeMap<Place, &'a Task> {
-    let mut newest: BTreeMap<Place, &Task> = BTreeMap::new();
+fn newest_by_place<'a>(service: &Service, seen: &'a ServiceSnapshot) -> BTreeMap<TaskSlot, &'a Task> {
+    let mut newest: BTreeMap<TaskSlot, &Task> = BTreeMap::new();
     for task in seen.tasks.values() {
         let node = seen.nodes.get(&task.node_id);
         // On a node that is drained, it runs until another does.
@@ -542,36 +544,36 @@ fn newest_by_place<'a>(service: &Service, seen: &'a Seen) -> BTreeMap<Place, &'a
         // On a node that is paused, a global service gets none in place of one that has ended.
         let is_final = |node: &Node| task.slot == 0 && !task.is_wanted() && !node.may_take_tasks();
         let is_there = |node: &Node| node.may_keep_tasks() && !is_final(node) || is_leaving && !node.is_down();
-        let keeps_slot = || task.slot > 0 && has_ended_for_good(service, task);
+        let keeps_slot = || task.slot > 0 && is_finished_without_restart(service, task);
         let gone = !task.node_id.is_empty() && !node.is_some_and(is_there) && !keeps_slot();
-        let stays_old = is_leaving && node.is_some_and(|node| service.passes_over(&task.place(), node));
+        let stays_old = is_leaving && node.is_some_and(|node| service.update_skips_slot(&task.task_slot(), node));
         if gone || task.desired_state == TaskState::Remove || is_dirty(service, task, node) && !stays_old {
             continue;
         }
-        let older = newest.get(&task.place()).is_some_and(|other| {
+        let older = newest.get(&task.task_slot()).is_some_and(|other| {
             (Reverse(other.desired_state as i32), other.age()) > (Reverse(task.desired_state as i32), task.age())
         });
         if !older {
-            newest.insert(task.place(), task);
+            newest.insert(task.task_slot(), task);
         }
     }
     // A node that meets a global service's constraints no more has only its history.
-    newest.retain(|_, task| task.slot > 0 || task.is_wanted() || has_ended_for_good(service, task));
+    newest.retain(|_, task| task.slot > 0 || task.is_wanted() || is_finished_without_restart(service, task));
     newest
 }
 
-fn monitor(service: &Service, rolling_back: bool) -> Duration {
+fn monitor_period(service: &Service, rolling_back: bool) -> Duration {
     let config = if rolling_back { service.spec.rollback } else { service.spec.update };
     let asked = config.and_then(|config| config.monitor_ns);
     Duration::from_nanos(asked.filter(|asked| *asked > 0).unwrap_or(MONITOR_DEFAULT_NS).unsigned_abs())
 }
 
 /// Whole seconds, rounded up, at least one.
-fn seconds(left: Duration) -> u64 {
+fn ceil_seconds(left: Duration) -> u64 {
     (left.as_secs() + u64::from(left.subsec_nanos() > 0)).max(1)
 }
 
-fn step_of(state: TaskState) -> usize {
+fn progress_step(state: TaskState) -> usize {
     match state {
         TaskState::New => 1,
         TaskState::Pending => 3,

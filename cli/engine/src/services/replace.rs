@@ -8,7 +8,7 @@ use skep_cluster::api::{ServiceSpec, UpdateServiceRequest};
 use skep_image::PullOptions;
 
 use super::image::Pinning;
-use super::{Changed, check, keep_login, of_version, previous};
+use super::{Changed, check, copy_registry_auth, previous_spec, versioned_update_request};
 use crate::client::Swarm;
 use crate::convert::{service_from_docker, service_to_docker};
 use crate::docker::service as docker;
@@ -34,19 +34,22 @@ impl Swarm {
         let service = self.find_service(name).await?;
         let present = service.spec.clone().unwrap_or_default();
         let mut effective = asked.clone();
-        let mut warnings = super::drop_unheeded(&mut effective);
-        let mut spec = replaced(&present, &effective)?;
+        let mut warnings = super::drop_ignored_settings(&mut effective);
+        let mut spec = merge_replacement(&present, &effective)?;
         self.record_request_form(&mut spec, asked).await?;
         check::check(&spec)?;
-        keep_login(&mut spec, if pinning.with_previous_auth { previous(&service, name)? } else { &present });
+        copy_registry_auth(
+            &mut spec,
+            if pinning.with_previous_auth { previous_spec(&service, name)? } else { &present },
+        );
         let task = spec.task.get_or_insert_default();
-        let unresolved = self.settle_image(task, registries, pinning).await?;
+        let unresolved = self.pin_service_image(task, registries, pinning).await?;
         let warning = unresolved.map(|warning| super::image::keep_digest(task, present.task.as_ref(), warning));
-        let turned_round = check::turned_round(&spec).filter(|_| check::turned_round(&present).is_none());
-        let unbalanced = self.unbalanced(&present, &spec).await?;
+        let turned_round = check::start_first_warning(&spec).filter(|_| check::start_first_warning(&present).is_none());
+        let unbalanced = self.balance_warning(&present, &spec).await?;
         warnings
-            .extend(turned_round.into_iter().chain(check::raised_cpu_limit(&spec)).chain(unbalanced).chain(warning));
-        let request = UpdateServiceRequest { version, spec: Some(spec), ..of_version(&service) };
+            .extend(turned_round.into_iter().chain(check::cpu_limit_warning(&spec)).chain(unbalanced).chain(warning));
+        let request = UpdateServiceRequest { version, spec: Some(spec), ..versioned_update_request(&service) };
         self.client().update_service(request).await?;
         Ok(Changed { id: service.id, warnings })
     }
@@ -59,20 +62,20 @@ impl Swarm {
     /// [`crate::ErrorKind::OutOfSequence`] for an older version.
     pub async fn roll_back_service(&self, name: &str, version: u64) -> Result<()> {
         let service = self.find_service(name).await?;
-        previous(&service, name)?;
-        let request = UpdateServiceRequest { version, rollback: true, ..of_version(&service) };
+        previous_spec(&service, name)?;
+        let request = UpdateServiceRequest { version, rollback: true, ..versioned_update_request(&service) };
         self.client().update_service(request).await?;
         Ok(())
     }
 }
 
 /// The specification that results when a client writes back what it has read.
-pub(super) fn replaced(present: &ServiceSpec, asked: &docker::ServiceSpec) -> Result<ServiceSpec> {
-    let told = service_to_docker::spec(Some(present));
+pub(super) fn merge_replacement(present: &ServiceSpec, asked: &docker::ServiceSpec) -> Result<ServiceSpec> {
+    let told = service_to_docker::to_docker_spec(Some(present));
     let mut asked = asked.clone();
-    keep_unknown(&mut asked, &told);
-    let mut spec = service_from_docker::spec(&asked)?;
-    keep_stored(&mut spec, present, &told);
+    keep_extension_fields(&mut asked, &told);
+    let mut spec = service_from_docker::to_proto_spec(&asked)?;
+    keep_unchanged_parts(&mut spec, present, &told);
     Ok(spec)
 }
 
@@ -86,9 +89,9 @@ macro_rules! keep {
 }
 
 /// Preserves skep's own fields, which Docker does not have.
-fn keep_unknown(asked: &mut docker::ServiceSpec, told: &docker::ServiceSpec) {
+fn keep_extension_fields(asked: &mut docker::ServiceSpec, told: &docker::ServiceSpec) {
     keep!(asked, told, schedule autoscale rebalance rebalance_parallelism after volume_affinity);
-    keep_unknown_of_tasks(&mut asked.task_template, &told.task_template);
+    keep_task_extension_fields(&mut asked.task_template, &told.task_template);
     let configs =
         [(&mut asked.update_config, &told.update_config), (&mut asked.rollback_config, &told.rollback_config)];
     for (asked, told) in configs {
@@ -105,7 +108,7 @@ fn keep_unknown(asked: &mut docker::ServiceSpec, told: &docker::ServiceSpec) {
     if let (Some(asked), Some(told)) = (&mut asked.endpoint_spec, &told.endpoint_spec) {
         // Clients leave out what is the default.
         let which = |port: &docker::PortConfig| {
-            service_from_docker::port(port)
+            service_from_docker::to_proto_port(port)
                 .ok()
                 .map(|it| (it.protocol, it.target_port, it.publish_mode, it.published_port))
         };
@@ -117,7 +120,7 @@ fn keep_unknown(asked: &mut docker::ServiceSpec, told: &docker::ServiceSpec) {
     }
 }
 
-fn keep_unknown_of_tasks(asked: &mut docker::TaskSpec, told: &docker::TaskSpec) {
+fn keep_task_extension_fields(asked: &mut docker::TaskSpec, told: &docker::TaskSpec) {
     keep!(asked, told, single stop_drain);
     for network in asked.networks.iter_mut().flatten() {
         if let Some(told) = told.networks.iter().flatten().find(|told| told.target == network.target) {
@@ -167,8 +170,8 @@ fn keep_versions(asked: &mut Option<Vec<docker::FileReference>>, told: &Option<V
 }
 
 /// Keeps the stored form of the parts whose Docker form is unchanged.
-fn keep_stored(spec: &mut ServiceSpec, present: &ServiceSpec, told: &docker::ServiceSpec) {
-    let now = service_to_docker::spec(Some(spec));
+fn keep_unchanged_parts(spec: &mut ServiceSpec, present: &ServiceSpec, told: &docker::ServiceSpec) {
+    let now = service_to_docker::to_docker_spec(Some(spec));
     if now.update_config == told.update_config {
         spec.update = present.update;
     }
@@ -238,7 +241,7 @@ mod tests {
                 "Balance": "source", "Ports": [{"TargetPort": 80, "PublishedPort": 8080, "HostIP": "10.0.0.1"}],
             },
         });
-        let mut spec = service_from_docker::spec(&serde_json::from_value(asked).unwrap()).unwrap();
+        let mut spec = service_from_docker::to_proto_spec(&serde_json::from_value(asked).unwrap()).unwrap();
         let task = spec.task.as_mut().unwrap();
         task.restart.as_mut().unwrap().delay_max_ns = Some(RESTART_DELAY_MAX_DEFAULT_NS);
         task.container.as_mut().unwrap().registry_login = "login".to_owned();
@@ -258,16 +261,16 @@ mod tests {
 
     /// What a client of docker's writes back, with a change.
     fn written_back(change: impl FnOnce(&mut Value)) -> ServiceSpec {
-        let mut told = serde_json::to_value(service_to_docker::spec(Some(&present()))).unwrap();
+        let mut told = serde_json::to_value(service_to_docker::to_docker_spec(Some(&present()))).unwrap();
         forget(&mut told);
         change(&mut told);
-        replaced(&present(), &serde_json::from_value(told).unwrap()).unwrap()
+        merge_replacement(&present(), &serde_json::from_value(told).unwrap()).unwrap()
     }
 
     #[test]
     fn what_is_written_back_as_it_was_read_changes_nothing() {
         let (same, present) = (written_back(|_| {}), present());
-        assert_eq!(service_to_docker::spec(Some(&same)), service_to_docker::spec(Some(&present)));
+        assert_eq!(service_to_docker::to_docker_spec(Some(&same)), service_to_docker::to_docker_spec(Some(&present)));
         let (task, before) = (same.task.unwrap(), present.task.unwrap());
         assert_eq!((task.container, task.restart, same.update), (before.container, before.restart, present.update));
     }

@@ -10,7 +10,7 @@ use skep_cluster::api::{
 use skep_cluster::model::{self, is_dirty};
 
 use super::ListServices;
-use crate::client::{Swarm, unless_missing};
+use crate::client::{Swarm, map_not_found};
 use crate::convert::RUNTIME;
 use crate::convert::service_to_docker;
 use crate::docker::task::Task;
@@ -46,19 +46,19 @@ impl ListTasks {
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
-    fn check(&self) -> Result<()> {
+    fn validate_filters(&self) -> Result<()> {
         self.filters.accept(&["id", "name", "label", "node", "runtime", "service", "desired-state"])?;
         let states = ["running", "ready", "shutdown", "accepted"];
         self.filters.check_each("desired-state", |wanted| states.iter().any(|state| state.eq_ignore_ascii_case(wanted)))
     }
 
     /// Those of the tasks that are asked for.
-    fn listed(&self, tasks: &[api::Task], names: &Names) -> Vec<ListedTask> {
+    fn listed(&self, tasks: &[api::Task], names: &NamesById) -> Vec<ListedTask> {
         let listed = tasks.iter().map(|task| (task, names.listed(task)));
-        listed.filter(|(task, listed)| self.wants(task, listed)).map(|(_, listed)| listed).collect()
+        listed.filter(|(task, listed)| self.matches(task, listed)).map(|(_, listed)| listed).collect()
     }
 
-    fn wants(&self, task: &api::Task, listed: &ListedTask) -> bool {
+    fn matches(&self, task: &api::Task, listed: &ListedTask) -> bool {
         let empty = BTreeMap::new();
         let labels = task.service_annotations.as_ref().map_or(&empty, |annotations| &annotations.labels);
         let desired = match task.desired_state() {
@@ -87,9 +87,9 @@ impl Swarm {
     /// [`crate::ErrorKind::NotFound`].
     pub async fn task(&self, name: &str) -> Result<Task> {
         let found = self.client().get_task(GetTaskRequest { r#ref: name.to_owned() }).await;
-        let found = found.map_err(|error| unless_missing(error, || format!("no such task: {name}")))?;
-        let mut task = service_to_docker::task(&found.task.unwrap_or_default());
-        self.name_networks(std::slice::from_mut(&mut task)).await?;
+        let found = found.map_err(|error| map_not_found(error, || format!("no such task: {name}")))?;
+        let mut task = service_to_docker::to_docker_task(&found.task.unwrap_or_default());
+        self.expand_task_networks(std::slice::from_mut(&mut task)).await?;
         Ok(task)
     }
 
@@ -111,27 +111,27 @@ impl Swarm {
         }
         let service_ids = services.iter().map(|service| service.id.clone()).collect();
         let request = ListTasks { service_ids, node_ids: node_ids.clone(), filters };
-        request.check()?;
+        request.validate_filters()?;
         let asked =
             ListTasksRequest { service_ids: request.service_ids.clone(), node_ids, ..ListTasksRequest::default() };
         let mut tasks = self.client().list_tasks(asked).await?.tasks;
         if only_current {
-            tasks = self.current(tasks, services).await?;
+            tasks = self.filter_up_to_date(tasks, services).await?;
             // Docker's client counts the slots of a job from 0, and would wait for that one for ever.
             for task in tasks.iter_mut().filter(|task| task.job_iteration.is_some()) {
                 task.slot = task.slot.saturating_sub(1);
             }
         }
         // Their names are in the tasks.
-        let listed = request.listed(&tasks, &Names::default());
+        let listed = request.listed(&tasks, &NamesById::default());
         let mut found: Vec<Task> = listed.into_iter().map(|listed| listed.task).collect();
-        self.name_networks(&mut found).await?;
+        self.expand_task_networks(&mut found).await?;
         Ok(found)
     }
 
     /// The tasks that match their service's current specification. `services` are the tasks' services; if empty, all
     /// are fetched.
-    async fn current(&self, tasks: Vec<api::Task>, services: Vec<api::Service>) -> Result<Vec<api::Task>> {
+    async fn filter_up_to_date(&self, tasks: Vec<api::Task>, services: Vec<api::Service>) -> Result<Vec<api::Task>> {
         let services = match services.is_empty() {
             true => self.client().list_services(ListServicesRequest {}).await?.services,
             false => services,
@@ -151,7 +151,7 @@ impl Swarm {
     }
 
     /// Replaces the network ids in tasks by full network objects.
-    async fn name_networks(&self, tasks: &mut [Task]) -> Result<()> {
+    async fn expand_task_networks(&self, tasks: &mut [Task]) -> Result<()> {
         if tasks.iter().all(|task| task.networks_attachments.is_none()) {
             return Ok(());
         }
@@ -170,7 +170,7 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read, [`crate::ErrorKind::NotAManager`].
     pub async fn list_tasks(&self, request: &ListTasks) -> Result<Vec<ListedTask>> {
-        request.check()?;
+        request.validate_filters()?;
         let mut request = request.clone();
         let named = request.filters.take("node");
         for node in self.node_refs(&named).await? {
@@ -186,24 +186,24 @@ impl Swarm {
         let services = services.into_iter().map(|service| (service.id, service.spec.name.unwrap_or_default()));
         let nodes = self.list_nodes(&ListNodes::default()).await?;
         let nodes = nodes.into_iter().map(|node| (node.id.clone(), node.hostname().to_owned()));
-        Ok(request.listed(&tasks, &Names { services: services.collect(), nodes: nodes.collect() }))
+        Ok(request.listed(&tasks, &NamesById { services: services.collect(), nodes: nodes.collect() }))
     }
 }
 
 /// Names by id.
 #[derive(Default)]
-struct Names {
+struct NamesById {
     services: BTreeMap<String, String>,
     nodes: BTreeMap<String, String>,
 }
 
-impl Names {
+impl NamesById {
     fn listed(&self, task: &api::Task) -> ListedTask {
         // A service that was removed is still named in its tasks.
         let remembered = task.service_annotations.as_ref().map(|annotations| &annotations.name);
         let service = self.services.get(&task.service_id).or(remembered).unwrap_or(&task.service_id);
         let node = self.nodes.get(&task.node_id).unwrap_or(&task.node_id);
-        ListedTask { task: service_to_docker::task(task), service: service.clone(), node: node.clone() }
+        ListedTask { task: service_to_docker::to_docker_task(task), service: service.clone(), node: node.clone() }
     }
 }
 
@@ -232,10 +232,10 @@ mod tests {
         for (key, value) in filters {
             request.filters.add(*key, *value);
         }
-        request.check()?;
-        let names = Names { services: BTreeMap::new(), nodes: [("n1".to_owned(), "node1".to_owned())].into() };
+        request.validate_filters()?;
+        let names = NamesById { services: BTreeMap::new(), nodes: [("n1".to_owned(), "node1".to_owned())].into() };
         let task = task(desired);
-        Ok(request.wants(&task, &names.listed(&task)))
+        Ok(request.matches(&task, &names.listed(&task)))
     }
 
     #[test]
@@ -288,7 +288,7 @@ mod tests {
 
     #[test]
     fn a_removed_service_is_still_named() {
-        let nothing = Names { services: BTreeMap::new(), nodes: BTreeMap::new() };
+        let nothing = NamesById { services: BTreeMap::new(), nodes: BTreeMap::new() };
         let listed = nothing.listed(&task(TaskState::Shutdown));
         assert_eq!((listed.service.as_str(), listed.node.as_str()), ("web", "n1"));
     }
@@ -297,7 +297,7 @@ mod tests {
     fn no_address_is_told_where_the_swarm_gives_none() {
         let told = |address: &str| {
             let networks = vec![api::NetworkAttachment { address: address.to_owned(), ..Default::default() }];
-            let shown = service_to_docker::task(&api::Task { networks, ..task(TaskState::Running) });
+            let shown = service_to_docker::to_docker_task(&api::Task { networks, ..task(TaskState::Running) });
             shown.networks_attachments.unwrap().remove(0).addresses
         };
         assert_eq!(told("10.0.1.3/24").unwrap(), ["10.0.1.3/24"]);

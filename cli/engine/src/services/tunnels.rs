@@ -15,7 +15,7 @@ use skep_cluster::tunnel::{Signals, Tunnel};
 use skep_runtime::{ExecOptions, FarEnd, Session};
 
 use crate::ErrorKind;
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::client::Swarm;
 use crate::error::{Error, Result};
 
@@ -36,8 +36,8 @@ impl Swarm {
     /// [`Error::InTask`] with docker's words and exit code; [`ErrorKind::NotFound`],
     /// [`ErrorKind::Conflict`] if no such task runs, [`ErrorKind::Unavailable`] if its node is away.
     pub async fn exec_in_task(&self, task: &str, options: ExecOptions) -> Result<TaskSession> {
-        let program = program(options, false);
-        carried(self.client().open_tunnel(task, TunnelEnd::Program(program)).await?)
+        let program = to_tunnel_program(options, false);
+        session_over_tunnel(self.client().open_tunnel(task, TunnelEnd::Program(program)).await?)
     }
 
     /// Runs a program in the container of a task, and leaves it alone.
@@ -45,7 +45,7 @@ impl Swarm {
     /// # Errors
     /// As [`Swarm::exec_in_task`].
     pub async fn exec_in_task_detached(&self, task: &str, options: ExecOptions) -> Result<()> {
-        let program = program(options, true);
+        let program = to_tunnel_program(options, true);
         let tunnel = self.client().open_tunnel(task, TunnelEnd::Program(program)).await?;
         Ok(tunnel.carry(tokio::io::empty()).await?)
     }
@@ -55,7 +55,7 @@ impl Swarm {
     /// # Errors
     /// As [`Swarm::exec_in_task`].
     pub async fn attach_to_task(&self, task: &str, stdin: bool) -> Result<TaskSession> {
-        carried(self.client().open_tunnel(task, TunnelEnd::Attach { stdin }).await?)
+        session_over_tunnel(self.client().open_tunnel(task, TunnelEnd::Attach { stdin }).await?)
     }
 
     /// Connects to a TCP port within the container of a task.
@@ -79,7 +79,7 @@ impl Swarm {
         unpack: impl FnOnce(UnixStream) -> std::io::Result<T> + Send + 'static,
     ) -> Result<T> {
         let end = TunnelEnd::CopyOut { path: path.to_owned(), follow_link };
-        copied(self.client().open_tunnel(task, end).await?, unpack).await
+        copy_over_tunnel(self.client().open_tunnel(task, end).await?, unpack).await
     }
 
     /// Copies files into the container of a task: `pack` writes an archive (tar). Its first entry becomes what is at
@@ -95,17 +95,17 @@ impl Swarm {
         pack: impl FnOnce(UnixStream) -> std::io::Result<T> + Send + 'static,
     ) -> Result<T> {
         let end = TunnelEnd::CopyIn { path: path.to_owned(), within };
-        copied(self.client().open_tunnel(task, end).await?, pack).await
+        copy_over_tunnel(self.client().open_tunnel(task, end).await?, pack).await
     }
 }
 
 /// Has a thread read or write an archive at this end of a tunnel.
-async fn copied<T: Send + 'static>(
+async fn copy_over_tunnel<T: Send + 'static>(
     tunnel: Tunnel,
     work: impl FnOnce(UnixStream) -> std::io::Result<T> + Send + 'static,
 ) -> Result<T> {
-    let (near, far) = pair()?;
-    let mut working = pin!(aside(move || {
+    let (near, far) = socket_pair()?;
+    let mut working = pin!(run_blocking(move || {
         let worked = work(near);
         worked.map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))
     }));
@@ -126,14 +126,14 @@ async fn copied<T: Send + 'static>(
 }
 
 /// A socket for what blocks, and its other end for the async runtime.
-fn pair() -> Result<(UnixStream, tokio::net::UnixStream)> {
+fn socket_pair() -> Result<(UnixStream, tokio::net::UnixStream)> {
     let failed = |source| skep_runtime::Error::System { call: "socketpair", source };
     let (near, far) = UnixStream::pair().map_err(failed)?;
     far.set_nonblocking(true).map_err(failed)?;
     Ok((near, tokio::net::UnixStream::from_std(far).map_err(failed)?))
 }
 
-fn program(options: ExecOptions, detached: bool) -> TunnelProgram {
+fn to_tunnel_program(options: ExecOptions, detached: bool) -> TunnelProgram {
     TunnelProgram {
         args: options.args,
         env: options.env,
@@ -148,12 +148,12 @@ fn program(options: ExecOptions, detached: bool) -> TunnelProgram {
 }
 
 /// Creates a session over a tunnel that carries the session protocol.
-fn carried(tunnel: Tunnel) -> Result<TaskSession> {
-    let (near, far) = pair()?;
+fn session_over_tunnel(tunnel: Tunnel) -> Result<TaskSession> {
+    let (near, far) = socket_pair()?;
     let (reasons, broken) = channel();
-    let remote = Remote { signals: tunnel.signals(), broken: Mutex::new(broken) };
+    let remote = RemoteTaskEnd { signals: tunnel.signals(), broken: Mutex::new(broken) };
     let opened = tunnel.opened.clone();
-    let session = Session::elsewhere(near, Arc::new(remote), opened.terminal, opened.takes_input)?;
+    let session = Session::remote(near, Arc::new(remote), opened.terminal, opened.takes_input)?;
     let carrying = async move {
         if let Err(error) = tunnel.carry(far).await {
             // The session may be over.
@@ -165,13 +165,13 @@ fn carried(tunnel: Tunnel) -> Result<TaskSession> {
 
 /// The task's node, as the session has it.
 #[derive(Debug)]
-struct Remote {
+struct RemoteTaskEnd {
     signals: Signals,
     /// Why the tunnel broke.
     broken: Mutex<Receiver<String>>,
 }
 
-impl FarEnd for Remote {
+impl FarEnd for RemoteTaskEnd {
     fn signal(&self, number: i32) -> skep_runtime::Result<()> {
         self.signals.send(number);
         Ok(())

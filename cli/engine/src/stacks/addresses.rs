@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use skep_compose::Project;
 
-use crate::compose::shared::refused;
+use crate::compose::shared::invalid_project;
 use crate::docker::network::CreateRequest;
 use crate::docker::service::ServiceSpec;
 use crate::error::Result;
@@ -25,13 +25,15 @@ pub(super) fn check(project: &Project) -> Result<()> {
         for (name, attachment) in &service.networks {
             let address = attachment.as_ref().and_then(|asked| asked.ipv4_address.as_ref());
             let (Some(address), Some(network)) = (address, project.networks.get(name)) else { continue };
-            let has_it = network.ipam.config.iter().any(|pool| is_in(pool.subnet.as_deref(), address));
+            let has_it = network.ipam.config.iter().any(|pool| subnet_contains(pool.subnet.as_deref(), address));
             let words = match owners.insert((name, address), key) {
                 Some(other) => format!("service {other} has {address} already"),
                 None if has_it || network.external => continue,
                 None => format!("{address} is in no subnet of network {name}: name one below its ipam"),
             };
-            return Err(refused(project.refused(&["services", key, "networks", name, "ipv4_address"], words)));
+            return Err(invalid_project(
+                project.key_error(&["services", key, "networks", name, "ipv4_address"], words),
+            ));
         }
     }
     Ok(())
@@ -45,13 +47,13 @@ pub(super) fn reserve(request: &mut CreateRequest, services: &[ServiceSpec]) {
         let address = attachment.and_then(|attachment| attachment.virtual_address.as_ref());
         let (Some(name), Some(address)) = (&service.name, address) else { continue };
         let mut pools = request.ipam.iter_mut().flat_map(|ipam| &mut ipam.config).flatten();
-        if let Some(pool) = pools.find(|pool| is_in(pool.subnet.as_deref(), address)) {
+        if let Some(pool) = pools.find(|pool| subnet_contains(pool.subnet.as_deref(), address)) {
             pool.auxiliary_addresses.get_or_insert_default().insert(name.clone(), address.clone());
         }
     }
 }
 
-fn is_in(subnet: Option<&str>, address: &str) -> bool {
+fn subnet_contains(subnet: Option<&str>, address: &str) -> bool {
     let subnet = subnet.and_then(|subnet| subnet.parse::<IpNet>().ok());
     subnet.zip(address.parse::<IpAddr>().ok()).is_some_and(|(subnet, address)| subnet.contains(&address))
 }

@@ -7,8 +7,8 @@ use skep_image::PullOptions;
 use tokio::time::Instant;
 
 use super::DeployStack;
-use super::dry_run::changed_blob;
-use super::plan::{Action, Asked, Kind, Plan, Step};
+use super::dry_run::blob_update_request;
+use super::plan::{Action, Kind, Plan, Step, StepRequest};
 use super::state::State;
 use crate::ErrorKind;
 use crate::blobs::NewVersion;
@@ -18,23 +18,27 @@ use crate::error::{Error, Result};
 use crate::services::image::Pinning;
 
 /// How long the tasks of a stack that was removed may take to leave its networks.
-const REMOVAL_PATIENCE: Duration = Duration::from_secs(120);
+const NETWORK_REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A progress message about a step, worded like Docker's.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Told {
+pub struct StepNotice {
     verb: &'static str,
     kind: Kind,
     name: String,
 }
 
-impl fmt::Display for Told {
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `StepNotice`")]
+pub type Told = StepNotice;
+
+impl fmt::Display for StepNotice {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{} {} {}", self.verb, self.kind.word(), self.name)
     }
 }
 
-impl Told {
+impl StepNotice {
     pub(super) fn new(verb: &'static str, kind: Kind, name: &str) -> Self {
         Self { verb, kind, name: name.to_owned() }
     }
@@ -62,18 +66,18 @@ impl Swarm {
         plan: Plan,
         how: DeployStack,
         registries: &PullOptions,
-        tell: &mut dyn FnMut(Told),
+        tell: &mut dyn FnMut(StepNotice),
     ) -> Result<Deployed> {
         if let Some((step, words)) = plan.steps.iter().find_map(|step| Some((step, step.refused.clone()?))) {
-            return Err(failed(Error::bad_argument(words), step));
+            return Err(step_error(Error::bad_argument(words), step));
         }
         let stack = plan.stack;
         let (before, services): (Vec<Step>, Vec<Step>) =
             plan.steps.into_iter().partition(|step| step.kind != Kind::Service);
         let mut deployed = Deployed { unchanged: plan.unchanged.clone(), ..Deployed::default() };
         for step in before {
-            let changed = self.make_needed(&step, &services, tell).await;
-            deployed.services.extend(changed.map_err(|error| failed(error, &step))?);
+            let changed = self.apply_resource_step(&step, &services, tell).await;
+            deployed.services.extend(changed.map_err(|error| step_error(error, &step))?);
         }
         if services.is_empty() && !how.with_registry_auth {
             return Ok(deployed);
@@ -82,8 +86,8 @@ impl Swarm {
         let state = self.stack_state(&stack).await?;
         let pinning = Pinning { as_named: true, with_auth: how.with_registry_auth, ..Pinning::default() };
         for step in services {
-            let made = self.make_service_of_stack(&step, &state, registries, pinning, tell).await;
-            let (id, warnings) = made.map_err(|error| failed(error, &step))?;
+            let made = self.apply_service_step(&step, &state, registries, pinning, tell).await;
+            let (id, warnings) = made.map_err(|error| step_error(error, &step))?;
             deployed.warnings.extend(warnings);
             deployed.services.extend(id.filter(|id| !deployed.services.contains(id)));
         }
@@ -98,52 +102,57 @@ impl Swarm {
     /// Applies a network, secret or config step; returns the services that get a new version of it. Services changed
     /// `later` get it in that same update, so that a rollback returns to the previous deployment and not to half of
     /// this one.
-    async fn make_needed(&self, step: &Step, later: &[Step], tell: &mut dyn FnMut(Told)) -> Result<Vec<String>> {
+    async fn apply_resource_step(
+        &self,
+        step: &Step,
+        later: &[Step],
+        tell: &mut dyn FnMut(StepNotice),
+    ) -> Result<Vec<String>> {
         match &step.asked {
-            Asked::Network(request) => {
-                tell(Told::new("Creating", Kind::Network, &step.name));
+            StepRequest::Network(request) => {
+                tell(StepNotice::new("Creating", Kind::Network, &step.name));
                 // The managers wait a while each time for one with its addresses that is being removed.
-                let deadline = Instant::now() + REMOVAL_PATIENCE;
+                let deadline = Instant::now() + NETWORK_REMOVAL_TIMEOUT;
                 while let Err(error) = self.engine().create_network(request).await {
                     if error.kind() != ErrorKind::InUse || Instant::now() > deadline {
                         return Err(error);
                     }
                 }
             }
-            Asked::Blob(kind, spec, None) => {
-                tell(Told::new("Creating", step.kind, &step.name));
+            StepRequest::Blob(kind, spec, None) => {
+                tell(StepNotice::new("Creating", step.kind, &step.name));
                 self.create_blob(*kind, spec).await?;
             }
-            Asked::Blob(kind, spec, Some(present)) => {
-                let mut request = changed_blob(*kind, present, spec)?;
+            StepRequest::Blob(kind, spec, Some(present)) => {
+                let mut request = blob_update_request(*kind, present, spec)?;
                 request.except_service_ids.extend(later.iter().filter_map(|step| match &step.asked {
-                    Asked::Service(_, Some(present)) => Some(present.id.clone()),
+                    StepRequest::Service(_, Some(present)) => Some(present.id.clone()),
                     _ => None,
                 }));
                 let version = NewVersion::from(self.client().update_blob(request).await?);
                 if step.action == Action::Update || Some(version.number) != present.content_version {
-                    tell(Told::new("Updating", step.kind, &step.name));
+                    tell(StepNotice::new("Updating", step.kind, &step.name));
                 }
                 return Ok(version.services);
             }
-            Asked::Service(..) | Asked::Removal(_) | Asked::Nothing => {}
+            StepRequest::Service(..) | StepRequest::Removal(_) | StepRequest::Nothing => {}
         }
         Ok(Vec::new())
     }
 
     /// Makes, changes or removes a service; returns its id, if its tasks are to be waited for.
-    async fn make_service_of_stack(
+    async fn apply_service_step(
         &self,
         step: &Step,
         state: &State,
         registries: &PullOptions,
         pinning: Pinning,
-        tell: &mut dyn FnMut(Told),
+        tell: &mut dyn FnMut(StepNotice),
     ) -> Result<(Option<String>, Vec<String>)> {
         let (asked, planned) = match &step.asked {
-            Asked::Service(asked, planned) => (asked, planned),
-            Asked::Removal(id) => {
-                tell(Told::new("Removing", Kind::Service, &step.name));
+            StepRequest::Service(asked, planned) => (asked, planned),
+            StepRequest::Removal(id) => {
+                tell(StepNotice::new("Removing", Kind::Service, &step.name));
                 return match self.remove_service(id).await {
                     // Somebody else may have removed it meanwhile.
                     Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
@@ -151,17 +160,17 @@ impl Swarm {
                 };
             }
             // Its secret or config has replaced its tasks.
-            Asked::Nothing | Asked::Network(_) | Asked::Blob(..) => return Ok((None, Vec::new())),
+            StepRequest::Nothing | StepRequest::Network(_) | StepRequest::Blob(..) => return Ok((None, Vec::new())),
         };
         let mut asked: ServiceSpec = (**asked).clone();
-        state.identify(&mut asked);
+        state.resolve_references(&mut asked);
         let Some(planned) = planned else {
-            tell(Told::new("Creating", Kind::Service, &step.name));
+            tell(StepNotice::new("Creating", Kind::Service, &step.name));
             let made = self.create_service(&asked, registries, pinning).await?;
             return Ok((Some(made.id), made.warnings.unwrap_or_default()));
         };
-        tell(Told::new("Updating", Kind::Service, &step.name));
-        let version = seen_version(planned, state.services.get(&step.name));
+        tell(StepNotice::new("Updating", Kind::Service, &step.name));
+        let version = expected_version(planned, state.services.get(&step.name));
         let changed = self.update_service(&planned.id, version, &asked, registries, pinning).await?;
         Ok((Some(changed.id), changed.warnings))
     }
@@ -169,7 +178,7 @@ impl Swarm {
 
 /// The version to send with a service update. It is the planned one, so that the managers reject the update if others
 /// changed the service; or the current one if only secret or config versions differ, which this deploy causes itself.
-fn seen_version(planned: &Service, present: Option<&Service>) -> u64 {
+fn expected_version(planned: &Service, present: Option<&Service>) -> u64 {
     let asked = |service: &Service| {
         let mut spec = service.spec.clone();
         if let Some(container) = &mut spec.task_template.container_spec {
@@ -182,7 +191,7 @@ fn seen_version(planned: &Service, present: Option<&Service>) -> u64 {
 }
 
 /// Docker's words for a step that was not taken.
-fn failed(error: Error, step: &Step) -> Error {
+fn step_error(error: Error, step: &Step) -> Error {
     let verb = match step.action {
         Action::Create => "create",
         Action::Remove => "remove",
@@ -210,14 +219,18 @@ mod tests {
             Service { version: Version { index }, spec: serde_json::from_value(spec).unwrap(), ..Service::default() }
         };
         let planned = service(7, "a", 1);
-        assert_eq!(seen_version(&planned, Some(&service(9, "a", 2))), 9, "another config is no change of the service");
-        assert_eq!(seen_version(&planned, Some(&service(9, "b", 1))), 7);
-        assert_eq!(seen_version(&planned, None), 7);
+        assert_eq!(
+            expected_version(&planned, Some(&service(9, "a", 2))),
+            9,
+            "another config is no change of the service"
+        );
+        assert_eq!(expected_version(&planned, Some(&service(9, "b", 1))), 7);
+        assert_eq!(expected_version(&planned, None), 7);
 
         let present = Blob { id: "s".to_owned(), version: Version { index: 5 }, ..Blob::default() };
         let spec = |text: &str| BlobSpec { data: Some(Data(text.as_bytes().to_vec())), ..BlobSpec::default() };
-        let request = changed_blob(BlobKind::Secret, &present, &spec("word")).unwrap();
+        let request = blob_update_request(BlobKind::Secret, &present, &spec("word")).unwrap();
         assert_eq!((request.r#ref.as_str(), request.seen_version), ("s", 5));
-        assert!(changed_blob(BlobKind::Secret, &present, &spec("")).is_err(), "it would keep what it holds");
+        assert!(blob_update_request(BlobKind::Secret, &present, &spec("")).is_err(), "it would keep what it holds");
     }
 }

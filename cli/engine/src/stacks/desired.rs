@@ -5,7 +5,7 @@ use skep_compose::{Project, Warning};
 
 use super::{NAMESPACE, addresses, spec};
 use crate::blobs::BlobKind;
-use crate::compose::shared::{contents, labelled, network, refused};
+use crate::compose::shared::{invalid_project, read_blob_contents, to_network_request, with_labels};
 use crate::docker::blob::BlobSpec;
 use crate::docker::mount::Driver;
 use crate::docker::network::CreateRequest;
@@ -14,7 +14,7 @@ use crate::error::Result;
 
 /// Everything that a stack is to consist of.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Wanted {
+pub(super) struct DesiredStack {
     pub(super) networks: Vec<CreateRequest>,
     pub(super) blobs: Vec<(BlobKind, BlobSpec)>,
     /// Each after those on which it depends.
@@ -28,30 +28,30 @@ pub(super) struct Wanted {
 /// Only what a service uses is made.
 ///
 /// # Errors
-/// As [`spec::service`]; what a secret or a config holds cannot be read.
-pub(super) fn wanted(project: &Project) -> Result<Wanted> {
-    let (mut wanted, mut warnings) = (Wanted::default(), Vec::new());
+/// As [`spec::to_service_spec`]; what a secret or a config holds cannot be read.
+pub(super) fn desired_stack(project: &Project) -> Result<DesiredStack> {
+    let (mut wanted, mut warnings) = (DesiredStack::default(), Vec::new());
     addresses::check(project)?;
-    networks(project, &mut wanted);
-    blobs(project, &mut wanted)?;
-    let references = spec::References::of(project);
+    add_networks(project, &mut wanted);
+    add_secrets_and_configs(project, &mut wanted)?;
+    let references = spec::References::collect(project);
     for key in project.ordered() {
         if let Some(service) = project.services.get(key) {
-            wanted.services.push(spec::service(project, &references, key, service, &mut warnings)?);
+            wanted.services.push(spec::to_service_spec(project, &references, key, service, &mut warnings)?);
         }
     }
     wanted.warnings.extend(warnings.iter().map(Warning::to_string));
     Ok(wanted)
 }
 
-fn networks(project: &Project, wanted: &mut Wanted) {
+fn add_networks(project: &Project, wanted: &mut DesiredStack) {
     let is_used = |key: &String| project.services.values().any(|service| service.networks.contains_key(key));
     for (key, asked) in project.networks.iter().filter(|(key, _)| is_used(key)) {
         if !asked.external {
-            let labels = labelled(&asked.labels, [(NAMESPACE, project.name.as_str())]);
+            let labels = with_labels(&asked.labels, [(NAMESPACE, project.name.as_str())]);
             // Else a bridge would be made on this machine alone.
             let scope = Some("swarm".to_owned());
-            let mut request = CreateRequest { scope, ..network(asked, labels, "overlay") };
+            let mut request = CreateRequest { scope, ..to_network_request(asked, labels, "overlay") };
             // Files written for a single host name `bridge`, the default there.
             if request.driver == "bridge" {
                 "overlay".clone_into(&mut request.driver);
@@ -69,16 +69,16 @@ fn networks(project: &Project, wanted: &mut Wanted) {
     wanted.networks.sort_by_key(|request| request.ipam.iter().flat_map(|ipam| &ipam.config).flatten().next().is_none());
 }
 
-fn blobs(project: &Project, wanted: &mut Wanted) -> Result<()> {
+fn add_secrets_and_configs(project: &Project, wanted: &mut DesiredStack) -> Result<()> {
     for (kind, section, all) in
         [(BlobKind::Secret, "secrets", &project.secrets), (BlobKind::Config, "configs", &project.configs)]
     {
-        let mut contents = contents(project, section)?;
+        let mut contents = read_blob_contents(project, section)?;
         for (key, blob) in all {
             let of_drivers = [("driver", blob.driver.is_some()), ("driver_opts", !blob.driver_opts.is_empty())];
             if let Some((field, _)) = of_drivers.iter().find(|(_, is_said)| *is_said) {
                 let words = "there are no drivers for it here: name a file";
-                return Err(refused(project.refused(&[section, key, field], words)));
+                return Err(invalid_project(project.key_error(&[section, key, field], words)));
             }
             let services = project.services.values();
             let mut files = services.flat_map(|it| if kind == BlobKind::Secret { &it.secrets } else { &it.configs });
@@ -90,7 +90,7 @@ fn blobs(project: &Project, wanted: &mut Wanted) -> Result<()> {
                     kind,
                     BlobSpec {
                         name: Some(blob.name.clone()),
-                        labels: Some(labelled(&blob.labels, [(NAMESPACE, project.name.as_str())])),
+                        labels: Some(with_labels(&blob.labels, [(NAMESPACE, project.name.as_str())])),
                         data: Some(data),
                         templating: blob.template_driver.clone().map(|name| Driver { name: Some(name), options: None }),
                         ..BlobSpec::default()
@@ -112,7 +112,7 @@ mod tests {
     fn a_bridge_becomes_an_overlay() {
         let text = "services:\n  web: {image: a, networks: [back]}\nnetworks:\n  back:\n    driver: bridge\n    \
                     driver_opts: {com.docker.network.bridge.name: br0, com.docker.network.driver.mtu: 1400}\n";
-        let wanted = wanted(&project(text)).unwrap();
+        let wanted = desired_stack(&project(text)).unwrap();
         let network = &wanted.networks[0];
         let options: Vec<&str> =
             network.options.iter().flat_map(|options| options.keys()).map(String::as_str).collect();
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn a_swarm_drops_no_key_in_silence() {
         let asked = |project: &Project| -> Result<Asked> {
-            let mut wanted = wanted(project)?;
+            let mut wanted = desired_stack(project)?;
             let warnings = std::mem::take(&mut wanted.warnings);
             Ok((format!("{wanted:?}"), warnings))
         };
@@ -134,6 +134,6 @@ mod tests {
     fn what_is_external_need_not_be_there_for_nobody() {
         let text = "services:\n  web: {image: a, secrets: [word]}\nconfigs:\n  word: {external: true}\n\
                     secrets:\n  word: {external: true}\n  old: {external: true}\n";
-        assert_eq!(wanted(&project(text)).unwrap().external_blobs, [(BlobKind::Secret, "word".to_owned())]);
+        assert_eq!(desired_stack(&project(text)).unwrap().external_blobs, [(BlobKind::Secret, "word".to_owned())]);
     }
 }

@@ -5,22 +5,22 @@ use skep_compose::model::{DeviceRequest, Service};
 use skep_compose::{Project, Warning};
 use skep_runtime::cdi::GPU_CAPABILITIES;
 
-use crate::compose::shared::{self, refused};
+use crate::compose::shared::{self, invalid_project};
 use crate::docker::create::DeviceMapping;
 use crate::error::Result;
 
 /// More graphics cards than any node has.
-const COUNT_MAX: i64 = 1024;
+const GPU_COUNT_MAX: i64 = 1024;
 
 /// Warns about the parts of a request other than device names, which tasks do not support.
 pub(super) fn check(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
-    for (path, requests) in requests(key, service) {
+    for (path, requests) in device_requests(key, service) {
         for request in requests {
             let options =
                 request.options.keys().map(|option| format!("not in a swarm: devices have no option {option:?}"));
             warnings.extend(options.map(|words| project.warning(&path, words)));
             // With explicit CDI names, the user has already chosen suitable devices.
-            let unknown = unknown(request).filter(|_| driver(request) != "cdi");
+            let unknown = unknown_capabilities(request).filter(|_| driver(request) != "cdi");
             let unknown = unknown.map(|word| format!("the GPU capability {word:?} is not checked"));
             warnings.extend(unknown.map(|words| project.warning(&path, words)));
         }
@@ -33,9 +33,9 @@ pub(super) fn check(project: &Project, key: &str, service: &Service, warnings: &
 /// [`crate::ErrorKind::BadArgument`], with the line, for what no node can have.
 pub(super) fn devices(project: &Project, key: &str, service: &Service) -> Result<Vec<DeviceMapping>> {
     let mut devices = shared::devices(service);
-    for (path, requests) in requests(key, service) {
+    for (path, requests) in device_requests(key, service) {
         for request in requests {
-            let names = names(request).map_err(|words| refused(project.refused(&path, words)))?;
+            let names = cdi_names(request).map_err(|words| invalid_project(project.key_error(&path, words)))?;
             let device = |name| DeviceMapping { path_on_host: name, ..DeviceMapping::default() };
             devices.extend(names.into_iter().map(device));
         }
@@ -44,7 +44,7 @@ pub(super) fn devices(project: &Project, key: &str, service: &Service) -> Result
 }
 
 /// Both places where a file asks for devices by what they can do.
-fn requests<'a>(key: &'a str, service: &'a Service) -> [(Vec<&'a str>, &'a [DeviceRequest]); 2] {
+fn device_requests<'a>(key: &'a str, service: &'a Service) -> [(Vec<&'a str>, &'a [DeviceRequest]); 2] {
     let reserved = service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.as_ref());
     let reserved = reserved.map(|reserved| reserved.devices.as_slice()).unwrap_or_default();
     [
@@ -58,13 +58,13 @@ fn driver(request: &DeviceRequest) -> &str {
 }
 
 /// The requested capabilities that are not known GPU capabilities.
-fn unknown(request: &DeviceRequest) -> impl Iterator<Item = &String> {
+fn unknown_capabilities(request: &DeviceRequest) -> impl Iterator<Item = &String> {
     request.capabilities.iter().filter(|word| !GPU_CAPABILITIES.contains(&word.as_str()))
 }
 
 /// The names that a request means.
-fn names(request: &DeviceRequest) -> Result<Vec<String>, String> {
-    let maker = match (driver(request), unknown(request).next()) {
+fn cdi_names(request: &DeviceRequest) -> Result<Vec<String>, String> {
+    let maker = match (driver(request), unknown_capabilities(request).next()) {
         ("", Some(word)) => {
             return Err(format!("no driver is known for {word:?}: name the devices, with the driver cdi"));
         }
@@ -75,7 +75,7 @@ fn names(request: &DeviceRequest) -> Result<Vec<String>, String> {
     let ids = match (request.device_ids.as_slice(), request.count) {
         ([], _) if maker == "cdi" => return Err("the driver cdi needs the devices' names, in device_ids".to_owned()),
         ([], None | Some(..0)) => vec!["all".to_owned()],
-        ([], Some(count)) => (0..count.min(COUNT_MAX)).map(|number| number.to_string()).collect(),
+        ([], Some(count)) => (0..count.min(GPU_COUNT_MAX)).map(|number| number.to_string()).collect(),
         (ids, _) => ids.to_vec(),
     };
     let is_whole = |id: &str| maker == "cdi" || id.contains('=');

@@ -7,7 +7,7 @@ use prost::Message as _;
 use skep_cluster::api::trial::Change;
 use skep_cluster::api::{RemoveServiceRequest, Trial, TryChangesRequest, UpdateBlobRequest};
 
-use super::plan::{Asked, DATA, Plan, Step, text};
+use super::plan::{DATA_FIELD, Plan, Step, StepRequest, config_text};
 use crate::blobs::{BlobKind, NewVersion};
 use crate::client::Swarm;
 use crate::docker::blob::{Blob, BlobSpec};
@@ -24,13 +24,14 @@ impl Swarm {
     ///
     /// # Errors
     /// [`ErrorKind::NotAManager`].
-    pub(super) async fn try_plan(&self, plan: &mut Plan) -> Result<()> {
+    pub(super) async fn dry_run_plan(&self, plan: &mut Plan) -> Result<()> {
         let changed = plan
             .changed
             .iter()
             .map(|(id, spec)| (spec.name.as_deref().unwrap_or_default(), (id.as_str(), spec)))
             .collect();
-        let changes: Vec<Result<Option<Change>>> = plan.steps.iter().map(|step| change(&changed, step)).collect();
+        let changes: Vec<Result<Option<Change>>> =
+            plan.steps.iter().map(|step| step_to_change(&changed, step)).collect();
         let mut trials = Vec::new();
         for (step, change) in plan.steps.iter_mut().zip(changes) {
             let change = change.unwrap_or_else(|error| {
@@ -39,7 +40,7 @@ impl Swarm {
             });
             let free = match &step.asked {
                 // The managers do not know this machine's own networks.
-                Asked::Network(request) => self.engine().check_network_name(request).await,
+                StepRequest::Network(request) => self.engine().check_network_name(request).await,
                 _ => Ok(()),
             };
             if let Err(error) = free {
@@ -66,23 +67,23 @@ impl Swarm {
         for (step, refusal) in plan.steps.iter_mut().zip(tried.refusals).filter(|(_, refusal)| !refusal.is_empty()) {
             step.refuse(refusal);
         }
-        let replaced = plan.compared(tried.blobs.into_iter().map(NewVersion::from).collect());
-        self.show_configs(plan).await?;
-        let mut followers = plan.dormant_users();
+        let replaced = plan.apply_blob_comparison(tried.blobs.into_iter().map(NewVersion::from).collect());
+        self.fill_old_config_contents(plan).await?;
+        let mut followers = plan.unchanged_services_to_update();
         if !replaced.is_empty() {
             let services = self.list_services(&ListServices::default()).await?;
             followers.extend(services.into_iter().filter(|service| replaced.contains(&service.id)));
         }
-        plan.follow(followers);
+        plan.add_dependent_services(followers);
         Ok(())
     }
 
     /// Adds the old content of changed configs to the plan. Secret contents are never returned.
-    async fn show_configs(&self, plan: &mut Plan) -> Result<()> {
+    async fn fill_old_config_contents(&self, plan: &mut Plan) -> Result<()> {
         for step in &mut plan.steps {
-            let Asked::Blob(kind @ BlobKind::Config, _, Some(present)) = &step.asked else { continue };
-            if let Some(change) = step.changes.iter_mut().find(|change| change.field == DATA) {
-                change.before = text(&self.blob(*kind, &present.id).await?.spec);
+            let StepRequest::Blob(kind @ BlobKind::Config, _, Some(present)) = &step.asked else { continue };
+            if let Some(change) = step.changes.iter_mut().find(|change| change.field == DATA_FIELD) {
+                change.before = config_text(&self.blob(*kind, &present.id).await?.spec);
             }
         }
         Ok(())
@@ -93,8 +94,8 @@ impl Swarm {
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`].
-pub(super) fn changed_blob(kind: BlobKind, present: &Blob, spec: &BlobSpec) -> Result<UpdateBlobRequest> {
-    let request = blobs::respecified(kind, present, present.version.index, spec)?;
+pub(super) fn blob_update_request(kind: BlobKind, present: &Blob, spec: &BlobSpec) -> Result<UpdateBlobRequest> {
+    let request = blobs::to_update_request(kind, present, present.version.index, spec)?;
     // Empty data would mean "keep the current content".
     match request.data.is_empty() {
         true => Err(Error::bad_argument(format!("{kind} data must be larger than 0 bytes"))),
@@ -103,21 +104,23 @@ pub(super) fn changed_blob(kind: BlobKind, present: &Blob, spec: &BlobSpec) -> R
 }
 
 /// What the managers are asked for by a step, if they can refuse it.
-fn change(changed: &BTreeMap<&str, (&str, &ServiceSpec)>, step: &Step) -> Result<Option<Change>> {
+fn step_to_change(changed: &BTreeMap<&str, (&str, &ServiceSpec)>, step: &Step) -> Result<Option<Change>> {
     Ok(match &step.asked {
-        Asked::Network(request) => Some(Change::CreateNetwork(networks::overlay(request)?)),
-        Asked::Blob(kind, spec, None) => {
-            let mut request = blobs::wanted(*kind, spec)?;
+        StepRequest::Network(request) => Some(Change::CreateNetwork(networks::to_overlay_request(request)?)),
+        StepRequest::Blob(kind, spec, None) => {
+            let mut request = blobs::to_create_request(*kind, spec)?;
             // Whether it is too long shows without what it holds.
             let fits = (1..kind.bytes_max()).contains(&request.data.len());
             request.data.truncate(usize::from(fits));
             Some(Change::CreateBlob(request))
         }
-        Asked::Blob(kind, spec, Some(present)) => Some(Change::UpdateBlob(changed_blob(*kind, present, spec)?)),
-        Asked::Service(spec, None) => Some(compare::change(None, spec)?),
-        Asked::Removal(id) => Some(Change::RemoveService(RemoveServiceRequest { r#ref: id.clone() })),
-        Asked::Service(_, Some(_)) | Asked::Nothing => {
-            changed.get(step.name.as_str()).map(|(id, spec)| compare::change(Some(id), spec)).transpose()?
+        StepRequest::Blob(kind, spec, Some(present)) => {
+            Some(Change::UpdateBlob(blob_update_request(*kind, present, spec)?))
+        }
+        StepRequest::Service(spec, None) => Some(compare::to_service_change(None, spec)?),
+        StepRequest::Removal(id) => Some(Change::RemoveService(RemoveServiceRequest { r#ref: id.clone() })),
+        StepRequest::Service(_, Some(_)) | StepRequest::Nothing => {
+            changed.get(step.name.as_str()).map(|(id, spec)| compare::to_service_change(Some(id), spec)).transpose()?
         }
     })
 }

@@ -6,7 +6,7 @@ use serde_json::value::{RawValue, to_raw_value};
 use skep_image::Digest;
 
 use super::Prepared;
-use super::desired::Wanted;
+use super::desired::DesiredStack;
 use super::plan::Plan;
 use crate::blobs::BlobKind;
 use crate::docker::blob::BlobSpec;
@@ -20,7 +20,7 @@ const FORMAT: u32 = 1;
 /// What every format begins with.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Head {
+struct FormatHeader {
     format: u32,
 }
 
@@ -54,12 +54,12 @@ fn of_kind<T: Clone>(all: &[(BlobKind, T)], kind: BlobKind) -> Vec<T> {
     all.iter().filter(|(other, _)| *other == kind).map(|(_, one)| one.clone()).collect()
 }
 
-fn both<T>(secrets: Vec<T>, configs: Vec<T>) -> Vec<(BlobKind, T)> {
+fn tag_by_kind<T>(secrets: Vec<T>, configs: Vec<T>) -> Vec<(BlobKind, T)> {
     let secrets = secrets.into_iter().map(|one| (BlobKind::Secret, one));
     secrets.chain(configs.into_iter().map(|one| (BlobKind::Config, one))).collect()
 }
 
-fn damaged() -> Error {
+fn invalid_plan_error() -> Error {
     Error::bad_argument("the file is not a plan, or is damaged: create it again with `skep stack plan --out`")
 }
 
@@ -69,7 +69,7 @@ impl Prepared {
     ///
     /// # Errors
     /// It cannot be written as JSON.
-    pub fn written(&self, plan: &Plan) -> Result<String> {
+    pub fn to_plan_file(&self, plan: &Plan) -> Result<String> {
         let wanted = &self.wanted;
         let content = Content {
             stack: self.stack.clone(),
@@ -91,29 +91,35 @@ impl Prepared {
         text.map_err(|error| Error::bad_argument(format!("the plan cannot be written: {error}")))
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `to_plan_file`")]
+    pub fn written(&self, plan: &Plan) -> Result<String> {
+        self.to_plan_file(plan)
+    }
+
     /// From the text of a file, with the index of the plan that was shown.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for what is damaged, or made by a release that writes plans in another way.
     pub fn read(text: &str) -> Result<(Self, String)> {
-        let head: Head = serde_json::from_str(text).map_err(|_| damaged())?;
+        let head: FormatHeader = serde_json::from_str(text).map_err(|_| invalid_plan_error())?;
         if head.format != FORMAT {
             return Err(Error::bad_argument(format!(
                 "the plan has format {}, and this release of skep reads format {FORMAT}: make it again by `skep stack plan --out`",
                 head.format
             )));
         }
-        let document: Document = serde_json::from_str(text).map_err(|_| damaged())?;
+        let document: Document = serde_json::from_str(text).map_err(|_| invalid_plan_error())?;
         if Digest::of(document.content.get().as_bytes()).to_string() != document.digest {
-            return Err(damaged());
+            return Err(invalid_plan_error());
         }
-        let content: Content = serde_json::from_str(document.content.get()).map_err(|_| damaged())?;
-        let wanted = Wanted {
+        let content: Content = serde_json::from_str(document.content.get()).map_err(|_| invalid_plan_error())?;
+        let wanted = DesiredStack {
             networks: content.networks,
-            blobs: both(content.secrets, content.configs),
+            blobs: tag_by_kind(content.secrets, content.configs),
             services: content.services,
             external_networks: content.external_networks,
-            external_blobs: both(content.external_secrets, content.external_configs),
+            external_blobs: tag_by_kind(content.external_secrets, content.external_configs),
             warnings: content.warnings,
         };
         Ok((Self { stack: content.stack, prune: content.prune, wanted }, content.index))
@@ -125,7 +131,7 @@ impl Prepared {
 mod tests {
     use super::*;
     use crate::compose::fixture::project;
-    use crate::stacks::desired::wanted;
+    use crate::stacks::desired::desired_stack;
     use crate::stacks::plan::plan;
     use crate::stacks::state::State;
 
@@ -139,9 +145,10 @@ mod tests {
 
     #[test]
     fn what_is_read_is_what_was_shown() {
-        let prepared = Prepared { stack: "app".to_owned(), prune: true, wanted: wanted(&project(FILE)).unwrap() };
+        let prepared =
+            Prepared { stack: "app".to_owned(), prune: true, wanted: desired_stack(&project(FILE)).unwrap() };
         let shown = planned(&prepared);
-        let (read, index) = Prepared::read(&prepared.written(&shown).unwrap()).unwrap();
+        let (read, index) = Prepared::read(&prepared.to_plan_file(&shown).unwrap()).unwrap();
         assert_eq!((index.as_str(), planned(&read).index.as_str()), (shown.index.as_str(), shown.index.as_str()));
         assert_eq!((read.stack.as_str(), read.prune), ("app", true));
         assert_eq!(read.wanted.blobs, prepared.wanted.blobs);
@@ -149,8 +156,9 @@ mod tests {
 
     #[test]
     fn what_is_damaged_or_of_another_format_is_not_carried_out() {
-        let prepared = Prepared { stack: "app".to_owned(), prune: false, wanted: wanted(&project(FILE)).unwrap() };
-        let text = prepared.written(&planned(&prepared)).unwrap();
+        let prepared =
+            Prepared { stack: "app".to_owned(), prune: false, wanted: desired_stack(&project(FILE)).unwrap() };
+        let text = prepared.to_plan_file(&planned(&prepared)).unwrap();
         let refusal = |text: &str| Prepared::read(text).map(drop).unwrap_err().to_string();
         for damaged in [text.replace("nginx", "mginx"), text.split_at(text.len() / 2).0.to_owned(), String::new()] {
             assert!(refusal(&damaged).contains("damaged"), "{}", refusal(&damaged));

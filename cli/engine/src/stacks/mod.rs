@@ -32,15 +32,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_image::PullOptions;
 
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::client::Swarm;
-use crate::compose::shared::refused;
+use crate::compose::shared::invalid_project;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::images::{PlatformChoice, PullPolicy};
 use crate::services::ListServices;
 
-pub use self::deploy::{Deployed, Told};
+#[allow(deprecated)]
+pub use self::deploy::Told;
+pub use self::deploy::{Deployed, StepNotice};
 pub use self::plan::{Action, Change, Kind, Plan, Step};
 pub use self::remove::RemovedStack;
 
@@ -93,7 +95,7 @@ pub struct DeployStack {
 pub struct Prepared {
     stack: String,
     prune: bool,
-    wanted: desired::Wanted,
+    wanted: desired::DesiredStack,
 }
 
 impl Prepared {
@@ -127,10 +129,16 @@ pub fn check_name(name: &str) -> Result<()> {
 }
 
 /// Filters that select the objects of a stack.
-pub fn of_stack(name: &str) -> Filters {
+pub fn stack_filters(name: &str) -> Filters {
     let mut filters = Filters::default();
     filters.add("label", format!("{NAMESPACE}={name}"));
     filters
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `stack_filters`")]
+pub fn of_stack(name: &str) -> Filters {
+    stack_filters(name)
 }
 
 impl Swarm {
@@ -159,22 +167,22 @@ impl Swarm {
         registries: &PullOptions,
     ) -> Result<Prepared> {
         check_name(&project.name)?;
-        let mut wanted = desired::wanted(project)?;
+        let mut wanted = desired::desired_stack(project)?;
         let state = self.stack_state(&project.name).await?;
         // Fail before waiting for a registry.
         state.check_external(&wanted)?;
-        self.check_built(project).await?;
-        self.pin(&mut wanted, &state, how.resolve, registries).await?;
+        self.check_built_images(project).await?;
+        self.pin_stack_images(&mut wanted, &state, how.resolve, registries).await?;
         Ok(Prepared { stack: project.name.clone(), prune: how.prune, wanted })
     }
 
     /// Rejects services that have only `build` if their image is missing on this host.
-    async fn check_built(&self, project: &skep_compose::Project) -> Result<()> {
+    async fn check_built_images(&self, project: &skep_compose::Project) -> Result<()> {
         let built = project.services.iter().filter(|(_, service)| service.image.is_none());
         let built: Vec<(String, String)> =
-            built.map(|(key, service)| (key.clone(), spec::image(project, key, service))).collect();
+            built.map(|(key, service)| (key.clone(), spec::image_name(project, key, service))).collect();
         let engine = self.engine().clone();
-        let missing = aside(move || {
+        let missing = run_blocking(move || {
             for (key, image) in built {
                 if !engine.has_image(&image, &PlatformChoice::default(), PullPolicy::Missing)? {
                     return Ok(Some((key, image)));
@@ -186,7 +194,7 @@ impl Swarm {
             None => Ok(()),
             Some((key, image)) => {
                 let words = format!("a swarm builds nothing, and {image} is not here: run `skep compose build` first");
-                Err(refused(project.refused(&["services", &key, "build"], words)))
+                Err(invalid_project(project.key_error(&["services", &key, "build"], words)))
             }
         }
     }
@@ -200,9 +208,9 @@ impl Swarm {
         state.check_external(&prepared.wanted)?;
         let mut plan = plan::plan(&prepared.stack, prepared.wanted.clone(), &state, prepared.prune)?;
         // Another secret or config replaces tasks, too.
-        self.try_plan(&mut plan).await?;
-        plan.name_tasks(self.tasks_replaced_by(&plan.changed).await?);
-        plan.warnings.extend(plan.changed.values().filter_map(plan::runs_again));
+        self.dry_run_plan(&mut plan).await?;
+        plan.set_replaced_tasks(self.tasks_replaced_by(&plan.changed).await?);
+        plan.warnings.extend(plan.changed.values().filter_map(plan::job_rerun_warning));
         for step in &plan.steps {
             let is_new =
                 |grant: &&String| privileges::IGNORED_BY_DOCKER.contains(&grant.split(':').next().unwrap_or_default());

@@ -7,13 +7,13 @@ use skep_compose::{Project, Warning};
 
 /// The aliases of a service on a network. A link alias is visible to the whole network, so it is added only if it names
 /// no other service.
-pub(super) fn on(project: &Project, key: &str, network: &str) -> Vec<String> {
+pub(super) fn aliases_on(project: &Project, key: &str, network: &str) -> Vec<String> {
     let service = project.services.get(key).filter(|service| service.networks.contains_key(network));
     let Some(service) = service else { return Vec::new() };
-    let mut names = own(key, service, network);
+    let mut names = own_aliases(key, service, network);
     let linking = project.services.values().filter(|other| other.networks.contains_key(network));
     for (_, name) in linking.flat_map(links).filter(|(linked, _)| *linked == key) {
-        if !has(&names, name) && !is_taken(project, key, network, name) {
+        if !contains_name(&names, name) && !is_taken(project, key, network, name) {
             names.push(name.to_owned());
         }
     }
@@ -28,7 +28,7 @@ pub(super) fn check(project: &Project, key: &str, service: &Service, warnings: &
     };
     for (linked, name) in links(service) {
         let mut networks = service.networks.keys().filter(|network| is_own(network));
-        if !networks.any(|network| has(&on(project, linked, network), name)) {
+        if !networks.any(|network| contains_name(&aliases_on(project, linked, network), name)) {
             let words =
                 format!("not in a swarm: no network of both can have {name:?} for {linked} alone: use an alias there");
             warnings.push(project.warning(&["services", key, "links"], words));
@@ -37,11 +37,11 @@ pub(super) fn check(project: &Project, key: &str, service: &Service, warnings: &
 }
 
 /// Those that a service has without being linked to.
-pub(super) fn own(key: &str, service: &Service, network: &str) -> Vec<String> {
+pub(super) fn own_aliases(key: &str, service: &Service, network: &str) -> Vec<String> {
     let attachment = service.networks.get(network).and_then(Option::as_ref);
     let mut names = attachment.map(|attachment| attachment.aliases.clone()).unwrap_or_default();
     for name in [Some(key), service.container_name.as_deref()].into_iter().flatten() {
-        if !has(&names, name) {
+        if !contains_name(&names, name) {
             names.push(name.to_owned());
         }
     }
@@ -53,7 +53,7 @@ pub(super) fn links(service: &Service) -> impl Iterator<Item = (&str, &str)> {
     service.links.iter().map(|text| text.split_once(':').unwrap_or((text, text)))
 }
 
-fn has(names: &[String], name: &str) -> bool {
+fn contains_name(names: &[String], name: &str) -> bool {
     names.iter().any(|known| known == name)
 }
 
@@ -61,7 +61,7 @@ fn has(names: &[String], name: &str) -> bool {
 fn is_taken(project: &Project, key: &str, network: &str, name: &str) -> bool {
     let mut present = project.services.iter().filter(|(_, service)| service.networks.contains_key(network));
     present.any(|(other, service)| {
-        let is_called_so = other != key && has(&own(other, service, network), name);
+        let is_called_so = other != key && contains_name(&own_aliases(other, service, network), name);
         is_called_so || links(service).any(|(linked, wanted)| wanted == name && linked != key)
     })
 }
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn containers_names_and_links_are_aliases() {
         let project = project(FILE);
-        let names = |key: &str| on(&project, key, "default");
+        let names = |key: &str| aliases_on(&project, key, "default");
         assert_eq!(names("web"), ["web", "site"]);
         assert_eq!(names("api"), ["rest", "api"]);
         assert_eq!(names("db"), ["db", "mysql"]);
@@ -102,7 +102,7 @@ mod tests {
             let project = project(&FILE.replace(text, replaced));
             let warnings = warned(&project);
             assert!(warnings.len() == 1 && warnings[0].starts_with(expected), "{replaced}: {warnings:?}");
-            assert!(!has(&on(&project, "db", "default"), "mysql"), "{replaced}");
+            assert!(!contains_name(&aliases_on(&project, "db", "default"), "mysql"), "{replaced}");
         }
     }
 }

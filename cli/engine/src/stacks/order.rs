@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::plan::{Action, Asked, Kind, Plan, Step};
+use super::plan::{Action, Kind, Plan, Step, StepRequest};
 use crate::docker::service::ServiceSpec;
 
 /// What only one service can have at a time.
@@ -35,7 +35,7 @@ pub(super) fn sort(plan: &mut Plan) {
     let order = {
         // Unchanged services are nodes too: dependencies lead through them.
         let steps = services.iter().map(|step| (step.name.as_str(), &step.asked));
-        let nodes: Vec<(&str, &Asked)> =
+        let nodes: Vec<(&str, &StepRequest)> =
             steps.chain(plan.dormant.iter().map(|(name, asked)| (name.as_str(), asked))).collect();
         let dependencies = dependencies(&nodes);
         topological(nodes.len(), &[dependencies.clone(), handovers(&nodes)].concat())
@@ -48,11 +48,11 @@ pub(super) fn sort(plan: &mut Plan) {
 }
 
 /// Edges from a service to those that depend on it.
-fn dependencies(nodes: &[(&str, &Asked)]) -> Vec<(usize, usize)> {
+fn dependencies(nodes: &[(&str, &StepRequest)]) -> Vec<(usize, usize)> {
     let indexes: BTreeMap<&str, usize> = nodes.iter().map(|(name, _)| *name).zip(0..).collect();
     let mut edges = Vec::new();
     for (index, (_, asked)) in nodes.iter().enumerate() {
-        let Asked::Service(spec, _) = asked else { continue };
+        let StepRequest::Service(spec, _) = asked else { continue };
         let earlier = spec.after.iter().flatten().filter_map(|dependency| indexes.get(dependency.service.as_str()));
         edges.extend(earlier.map(|earlier| (*earlier, index)));
     }
@@ -60,10 +60,10 @@ fn dependencies(nodes: &[(&str, &Asked)]) -> Vec<(usize, usize)> {
 }
 
 /// Edges from a service that gives up a resource to those that take it.
-fn handovers(nodes: &[(&str, &Asked)]) -> Vec<(usize, usize)> {
+fn handovers(nodes: &[(&str, &StepRequest)]) -> Vec<(usize, usize)> {
     let (mut freed, mut taken) = (Vec::new(), BTreeMap::<Resource<'_>, Vec<usize>>::new());
     for (index, (_, asked)) in nodes.iter().enumerate() {
-        let Asked::Service(spec, present) = asked else { continue };
+        let StepRequest::Service(spec, present) = asked else { continue };
         let mut before = present.as_ref().map(|present| resources(&present.spec)).unwrap_or_default();
         for resource in resources(spec) {
             if !before.remove(&resource) {

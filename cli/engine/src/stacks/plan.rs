@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use skep_image::Digest;
 
 use super::addresses::reserve;
-use super::desired::Wanted;
-use super::state::{State, belongs};
+use super::desired::DesiredStack;
+use super::state::{State, belongs_to_stack};
 use super::{order, privileges};
 use crate::blobs::{BlobKind, NewVersion};
 use crate::compose::drift;
@@ -19,10 +19,10 @@ use crate::error::Result;
 use crate::services::compare::Comparison;
 
 /// Where a service has its image.
-const IMAGE: &str = "TaskTemplate.ContainerSpec.Image";
+const IMAGE_FIELD: &str = "TaskTemplate.ContainerSpec.Image";
 
 /// What a secret or a config holds.
-pub(super) const DATA: &str = "Data";
+pub(super) const DATA_FIELD: &str = "Data";
 
 /// Hex digits of an index: enough to make collisions negligible.
 const INDEX_LENGTH: usize = 16;
@@ -48,7 +48,7 @@ pub struct Plan {
     pub(super) changed: BTreeMap<String, ServiceSpec>,
     /// The requests for the `unchanged` services, in case a secret or a config changes them after all.
     #[serde(skip)]
-    pub(super) dormant: BTreeMap<String, Asked>,
+    pub(super) dormant: BTreeMap<String, StepRequest>,
 }
 
 /// One object that is made, changed or removed.
@@ -80,7 +80,7 @@ pub struct Step {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
     #[serde(skip)]
-    pub(super) asked: Asked,
+    pub(super) asked: StepRequest,
 }
 
 /// Kinds of objects that a stack has.
@@ -140,7 +140,7 @@ pub struct Change {
 /// The request of a step, with the object as it was at planning time, so that later changes by others are not
 /// overwritten.
 #[derive(Debug, Clone)]
-pub(super) enum Asked {
+pub(super) enum StepRequest {
     Nothing,
     Network(Box<CreateRequest>),
     Blob(BlobKind, Box<BlobSpec>, Option<Box<Blob>>),
@@ -167,18 +167,18 @@ impl Plan {
 
     /// Records which secrets and configs change content, from the managers' result for each step. Returns the ids of
     /// the services whose tasks are replaced as a result.
-    pub(super) fn compared(&mut self, told: Vec<NewVersion>) -> BTreeSet<String> {
+    pub(super) fn apply_blob_comparison(&mut self, told: Vec<NewVersion>) -> BTreeSet<String> {
         let (mut told, mut services) = (told.into_iter(), BTreeSet::new());
         self.steps.retain_mut(|step| {
             let told = told.next().unwrap_or_default();
-            let Asked::Blob(kind, spec, Some(present)) = &step.asked else { return true };
+            let StepRequest::Blob(kind, spec, Some(present)) = &step.asked else { return true };
             // Rejected steps have no result, and leaders of earlier releases return none.
             if told.number == 0 {
                 return true;
             }
             if Some(told.number) != present.content_version {
-                let after = if *kind == BlobKind::Config { text(spec) } else { Value::Null };
-                step.changes.push(Change { field: DATA.to_owned(), before: Value::Null, after });
+                let after = if *kind == BlobKind::Config { config_text(spec) } else { Value::Null };
+                step.changes.push(Change { field: DATA_FIELD.to_owned(), before: Value::Null, after });
                 services.extend(told.services);
             }
             step.action = Action::Update;
@@ -193,10 +193,10 @@ impl Plan {
     }
 
     /// The unchanged services of the stack that mount one version of a secret or config whose content changes. Managers do not name jobs.
-    pub(super) fn dormant_users(&self) -> Vec<Service> {
-        let changed = self.steps.iter().filter(|step| step.changes.iter().any(|change| change.field == DATA));
+    pub(super) fn unchanged_services_to_update(&self) -> Vec<Service> {
+        let changed = self.steps.iter().filter(|step| step.changes.iter().any(|change| change.field == DATA_FIELD));
         let id = |step: &Step| {
-            if let Asked::Blob(_, _, Some(present)) = &step.asked { Some(present.id.clone()) } else { None }
+            if let StepRequest::Blob(_, _, Some(present)) = &step.asked { Some(present.id.clone()) } else { None }
         };
         let changed: BTreeSet<String> = changed.filter_map(id).collect();
         let uses = |service: &&Service| {
@@ -210,13 +210,13 @@ impl Plan {
         let present = self
             .dormant
             .values()
-            .filter_map(|asked| if let Asked::Service(_, present) = asked { present.as_deref() } else { None });
+            .filter_map(|asked| if let StepRequest::Service(_, present) = asked { present.as_deref() } else { None });
         present.filter(uses).cloned().collect()
     }
 
     /// Adds the services that change because a secret or config does. Those of the stack are updated like any other, in their turn.
     /// The managers update the others together with the secret or config.
-    pub(super) fn follow(&mut self, services: Vec<Service>) {
+    pub(super) fn add_dependent_services(&mut self, services: Vec<Service>) {
         let planned = self.steps.iter().filter(|step| step.kind == Kind::Service);
         let mut planned: BTreeMap<String, Action> = planned.map(|step| (step.name.clone(), step.action)).collect();
         for service in services {
@@ -225,9 +225,9 @@ impl Plan {
                 Some(Action::Remove) => continue,
                 Some(_) => {}
                 None => {
-                    let asked = self.dormant.remove(&name).unwrap_or(Asked::Nothing);
+                    let asked = self.dormant.remove(&name).unwrap_or(StepRequest::Nothing);
                     planned.insert(name.clone(), Action::Update);
-                    self.steps.push(step(Kind::Service, name, Action::Update, asked));
+                    self.steps.push(new_step(Kind::Service, name, Action::Update, asked));
                 }
             }
             // As if it were forced to: no task has that content yet.
@@ -238,7 +238,7 @@ impl Plan {
     }
 
     /// Says which tasks are replaced, by the names of their services.
-    pub(super) fn name_tasks(&mut self, mut replaced: BTreeMap<String, Vec<String>>) {
+    pub(super) fn set_replaced_tasks(&mut self, mut replaced: BTreeMap<String, Vec<String>>) {
         let specs: BTreeMap<_, _> = self.changed.values().map(|spec| (spec.name.as_deref(), spec)).collect();
         for step in self.steps.iter_mut().filter(|step| step.kind == Kind::Service) {
             if let Some(tasks) = replaced.remove(&step.name).filter(|tasks| !tasks.is_empty()) {
@@ -256,7 +256,7 @@ impl Plan {
 }
 
 /// The warning for a job that is updated: it runs again, however small the change.
-pub(super) fn runs_again(spec: &ServiceSpec) -> Option<String> {
+pub(super) fn job_rerun_warning(spec: &ServiceSpec) -> Option<String> {
     let name = spec.name.as_deref().unwrap_or_default();
     (is_job(spec) && spec.schedule.is_none()).then(|| format!("{name} is a job: it runs again"))
 }
@@ -269,14 +269,14 @@ fn is_job(spec: &ServiceSpec) -> bool {
 ///
 /// # Errors
 /// A service that cannot be.
-pub(super) fn plan(stack: &str, mut wanted: Wanted, state: &State, prune: bool) -> Result<Plan> {
-    wanted.services.iter_mut().for_each(|spec| state.identify(spec));
+pub(super) fn plan(stack: &str, mut wanted: DesiredStack, state: &State, prune: bool) -> Result<Plan> {
+    wanted.services.iter_mut().for_each(|spec| state.resolve_references(spec));
     let names: BTreeSet<&str> = wanted.services.iter().filter_map(|spec| spec.name.as_deref()).collect();
     let left = state.services.keys().filter(|name| prune && !names.contains(name.as_str()));
     let left: Vec<String> = left.cloned().collect();
     let mut plan = Plan {
         stack: stack.to_owned(),
-        index: index(stack, &wanted, &left, state),
+        index: plan_index(stack, &wanted, &left, state),
         steps: Vec::new(),
         unchanged: Vec::new(),
         warnings: wanted.warnings,
@@ -286,22 +286,22 @@ pub(super) fn plan(stack: &str, mut wanted: Wanted, state: &State, prune: bool) 
     let remedy = format!("remove it with its stack by `skep stack rm {stack}`, or give it another name");
     for mut request in wanted.networks {
         match state.networks.get(&request.name).filter(|network| network.scope == "swarm") {
-            Some(present) => plan.warnings.extend(drift::network(&request, present, &remedy)),
+            Some(present) => plan.warnings.extend(drift::network_drift_warning(&request, present, &remedy)),
             None => {
                 reserve(&mut request, &wanted.services);
                 let name = request.name.clone();
-                plan.steps.push(step(Kind::Network, name, Action::Create, Asked::Network(Box::new(request))));
+                plan.steps.push(new_step(Kind::Network, name, Action::Create, StepRequest::Network(Box::new(request))));
             }
         }
     }
     for (kind, spec) in wanted.blobs {
         let present = state.blobs(kind).get(spec.name.as_deref().unwrap_or_default());
-        plan.steps.push(blob(kind, spec, present));
+        plan.steps.push(blob_step(kind, spec, present));
     }
     // Removals come first: other services may be about to take their ports and addresses.
     for name in left {
         let id = state.services.get(&name).map(|service| service.id.clone()).unwrap_or_default();
-        plan.steps.push(step(Kind::Service, name, Action::Remove, Asked::Removal(id)));
+        plan.steps.push(new_step(Kind::Service, name, Action::Remove, StepRequest::Removal(id)));
     }
     for spec in wanted.services {
         let name = spec.name.clone().unwrap_or_default();
@@ -309,18 +309,19 @@ pub(super) fn plan(stack: &str, mut wanted: Wanted, state: &State, prune: bool) 
             None => {
                 let image = spec.task_template.container_spec.as_ref().and_then(|container| container.image.as_ref());
                 let mut changes = Vec::new();
-                differences(IMAGE, &Value::Null, &json!(image), &mut changes);
+                diff_json(IMAGE_FIELD, &Value::Null, &json!(image), &mut changes);
                 let grants = privileges::gained(None, &spec);
-                let made = step(Kind::Service, name, Action::Create, Asked::Service(Box::new(spec), None));
+                let made = new_step(Kind::Service, name, Action::Create, StepRequest::Service(Box::new(spec), None));
                 plan.steps.push(Step { changes, grants, ..made });
             }
-            Some(present) => match service(name.clone(), spec.clone(), present)? {
+            Some(present) => match service_step(name.clone(), spec.clone(), present)? {
                 Some((step, after)) => {
                     plan.steps.push(step);
                     plan.changed.insert(present.id.clone(), after);
                 }
                 None => {
-                    plan.dormant.insert(name.clone(), Asked::Service(Box::new(spec), Some(Box::new(present.clone()))));
+                    plan.dormant
+                        .insert(name.clone(), StepRequest::Service(Box::new(spec), Some(Box::new(present.clone()))));
                     plan.unchanged.push(name);
                 }
             },
@@ -330,7 +331,7 @@ pub(super) fn plan(stack: &str, mut wanted: Wanted, state: &State, prune: bool) 
     Ok(plan)
 }
 
-fn step(kind: Kind, name: String, action: Action, asked: Asked) -> Step {
+fn new_step(kind: Kind, name: String, action: Action, asked: StepRequest) -> Step {
     let (changes, tasks) = (Vec::new(), Vec::new());
     Step {
         kind,
@@ -346,29 +347,29 @@ fn step(kind: Kind, name: String, action: Action, asked: Asked) -> Step {
     }
 }
 
-fn blob(kind: BlobKind, spec: BlobSpec, present: Option<&Blob>) -> Step {
+fn blob_step(kind: BlobKind, spec: BlobSpec, present: Option<&Blob>) -> Step {
     let word = if kind == BlobKind::Config { Kind::Config } else { Kind::Secret };
     let name = spec.name.clone().unwrap_or_default();
     let mut changes = Vec::new();
     if let Some(present) = present {
-        differences("Labels", &json!(present.spec.labels), &json!(spec.labels), &mut changes);
+        diff_json("Labels", &json!(present.spec.labels), &json!(spec.labels), &mut changes);
     }
     let action = if present.is_some() { Action::Compare } else { Action::Create };
-    let asked = Asked::Blob(kind, Box::new(spec), present.cloned().map(Box::new));
-    Step { changes, ..step(word, name, action, asked) }
+    let asked = StepRequest::Blob(kind, Box::new(spec), present.cloned().map(Box::new));
+    Step { changes, ..new_step(word, name, action, asked) }
 }
 
 /// What a config holds, to be shown.
-pub(super) fn text(spec: &BlobSpec) -> Value {
+pub(super) fn config_text(spec: &BlobSpec) -> Value {
     json!(spec.data.as_ref().map(|data| String::from_utf8_lossy(&data.0)))
 }
 
 /// What changing one service would do.
-pub(super) fn of_service(id: String, comparison: Comparison, warnings: Vec<String>) -> Plan {
+pub(super) fn single_service_plan(id: String, comparison: Comparison, warnings: Vec<String>) -> Plan {
     let name = comparison.before.name.clone().unwrap_or_default();
     let mut plan = Plan { warnings, ..Plan::default() };
-    plan.warnings.extend(runs_again(&comparison.after));
-    match changed(name.clone(), comparison, Asked::Nothing) {
+    plan.warnings.extend(job_rerun_warning(&comparison.after));
+    match update_step(name.clone(), comparison, StepRequest::Nothing) {
         Some((step, after)) => {
             plan.steps.push(step);
             plan.changed.insert(id, after);
@@ -378,28 +379,32 @@ pub(super) fn of_service(id: String, comparison: Comparison, warnings: Vec<Strin
     plan
 }
 
-fn service(name: String, spec: ServiceSpec, present: &Service) -> Result<Option<(Step, ServiceSpec)>> {
+fn service_step(name: String, spec: ServiceSpec, present: &Service) -> Result<Option<(Step, ServiceSpec)>> {
     let comparison = Comparison::new(&present.spec, &spec)?;
-    Ok(changed(name, comparison, Asked::Service(Box::new(spec), Some(Box::new(present.clone())))))
+    Ok(update_step(name, comparison, StepRequest::Service(Box::new(spec), Some(Box::new(present.clone())))))
 }
 
 /// The step, and the service as it will be; nothing for one that stays as it is.
-fn changed(name: String, Comparison { before, after }: Comparison, asked: Asked) -> Option<(Step, ServiceSpec)> {
+fn update_step(
+    name: String,
+    Comparison { before, after }: Comparison,
+    asked: StepRequest,
+) -> Option<(Step, ServiceSpec)> {
     if before == after {
         return None;
     }
     let mut changes = Vec::new();
-    differences("", &json!(before), &json!(after), &mut changes);
+    diff_json("", &json!(before), &json!(after), &mut changes);
     let (old, new) = (before.mode_word(), after.mode_word());
     let refused = (old != new).then(|| {
         format!("service mode change is not allowed: {name} is {old}, and {new} in the file: remove the service first")
     });
     let grants = privileges::gained(Some(&before), &after);
-    Some((Step { changes, grants, refused, ..step(Kind::Service, name, Action::Update, asked) }, after))
+    Some((Step { changes, grants, refused, ..new_step(Kind::Service, name, Action::Update, asked) }, after))
 }
 
 /// What differs, each by its path.
-fn differences(path: &str, before: &Value, after: &Value, found: &mut Vec<Change>) {
+fn diff_json(path: &str, before: &Value, after: &Value, found: &mut Vec<Change>) {
     match (before, after) {
         (before, after) if before == after => {}
         (Value::Object(old), Value::Object(new)) => {
@@ -407,7 +412,7 @@ fn differences(path: &str, before: &Value, after: &Value, found: &mut Vec<Change
             for key in old.keys().chain(more) {
                 let value = |fields: &serde_json::Map<String, Value>| fields.get(key).cloned().unwrap_or_default();
                 let path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
-                differences(&path, &value(old), &value(new), found);
+                diff_json(&path, &value(old), &value(new), found);
             }
         }
         _ => found.push(Change { field: path.to_owned(), before: before.clone(), after: after.clone() }),
@@ -415,12 +420,12 @@ fn differences(path: &str, before: &Value, after: &Value, found: &mut Vec<Change
 }
 
 /// A hash of everything that the plan depends on, except the contents of secrets, which could be guessed from it.
-fn index(stack: &str, wanted: &Wanted, left: &[String], state: &State) -> String {
+fn plan_index(stack: &str, wanted: &DesiredStack, left: &[String], state: &State) -> String {
     let services: Vec<_> = state.services.values().map(|service| (&service.id, &service.spec)).collect();
-    let networks = state.networks.values().filter(|network| belongs(network.labels.as_ref(), stack));
+    let networks = state.networks.values().filter(|network| belongs_to_stack(network.labels.as_ref(), stack));
     let networks: Vec<&str> = networks.map(|network| network.id.as_str()).collect();
     let blobs = state.secrets.values().chain(state.configs.values());
-    let blobs = blobs.filter(|blob| belongs(blob.spec.labels.as_ref(), stack));
+    let blobs = blobs.filter(|blob| belongs_to_stack(blob.spec.labels.as_ref(), stack));
     let blobs: Vec<_> = blobs.map(|blob| (&blob.id, blob.content_version)).collect();
     let asked = wanted.blobs.iter().map(|(kind, spec)| match kind {
         BlobKind::Config => json!(spec),
@@ -439,10 +444,10 @@ mod tests {
     use super::*;
     use crate::compose::fixture::project;
     use crate::docker::network::Network;
-    use crate::stacks::desired::wanted;
+    use crate::stacks::desired::desired_stack;
 
     fn planned(text: &str, state: &State, prune: bool) -> Plan {
-        plan("app", wanted(&project(text)).unwrap(), state, prune).unwrap()
+        plan("app", desired_stack(&project(text)).unwrap(), state, prune).unwrap()
     }
 
     /// The swarm after a plan was carried out.
@@ -450,18 +455,18 @@ mod tests {
         let mut state = State::default();
         for step in plan.steps {
             match step.asked {
-                Asked::Service(mut spec, _) => {
-                    state.identify(&mut spec);
+                StepRequest::Service(mut spec, _) => {
+                    state.resolve_references(&mut spec);
                     let spec = Comparison::new(&spec, &spec).unwrap().after;
                     let service = Service { id: step.name.clone(), spec, ..Service::default() };
                     state.services.insert(step.name, service);
                 }
-                Asked::Network(request) => {
+                StepRequest::Network(request) => {
                     let network = Network { name: step.name.clone(), id: step.name.clone(), ..Network::default() };
                     let scope = "swarm".to_owned();
                     state.networks.insert(step.name, Network { scope, driver: request.driver, ..network });
                 }
-                Asked::Blob(kind, spec, _) => {
+                StepRequest::Blob(kind, spec, _) => {
                     // As a list shows them.
                     let spec = BlobSpec { data: None, ..*spec };
                     let blob =
@@ -469,7 +474,7 @@ mod tests {
                     let blobs = if kind == BlobKind::Config { &mut state.configs } else { &mut state.secrets };
                     blobs.insert(step.name, blob);
                 }
-                Asked::Removal(_) | Asked::Nothing => {}
+                StepRequest::Removal(_) | StepRequest::Nothing => {}
             }
         }
         state
@@ -485,7 +490,7 @@ mod tests {
 
     /// The plan once the managers have told that all secrets and configs hold the same.
     fn settled(mut plan: Plan) -> Plan {
-        assert!(plan.compared(vec![FIRST; plan.steps.len()]).is_empty());
+        assert!(plan.apply_blob_comparison(vec![FIRST; plan.steps.len()]).is_empty());
         plan
     }
 
@@ -522,7 +527,7 @@ mod tests {
             .replace("  db: {image: db}\n", "")
             .replace("    depends_on: [db]\n", "");
         let mut plan = planned(&text, &state, true);
-        plan.compared(vec![second(&[])]);
+        plan.apply_blob_comparison(vec![second(&[])]);
         let steps: Vec<_> = plan.steps.iter().map(|step| (step.action, step.name.as_str())).collect();
         let expected = [(Action::Update, "app_page"), (Action::Remove, "app_db"), (Action::Update, "app_web")];
         assert_eq!(steps, expected);
@@ -537,11 +542,11 @@ mod tests {
     #[test]
     fn what_is_made_says_its_image_and_what_is_replaced_how() {
         let first = planned(FILE, &State::default(), false);
-        let image = Change { field: IMAGE.to_owned(), before: Value::Null, after: json!("nginx") };
+        let image = Change { field: IMAGE_FIELD.to_owned(), before: Value::Null, after: json!("nginx") };
         assert_eq!(first.steps[3].changes, [image]);
         let text = FILE.replace("A: b}", "A: c}\n    deploy: {update_config: {parallelism: 2, order: start-first}}");
         let mut plan = settled(planned(&text, &done(first), false));
-        plan.name_tasks(BTreeMap::from([("app_web".to_owned(), vec!["app_web.1".to_owned()])]));
+        plan.set_replaced_tasks(BTreeMap::from([("app_web".to_owned(), vec!["app_web.1".to_owned()])]));
         let step = &plan.steps[0];
         assert_eq!(
             (step.action, step.parallelism, step.order.as_deref()),
@@ -564,8 +569,8 @@ mod tests {
         let mut plan = planned(&project("hunter3"), &state, false);
         assert_eq!((plan.steps[0].action, plan.is_empty()), (Action::Compare, false));
         assert_eq!(plan.index, planned(&project("hunter4"), &state, false).index);
-        plan.compared(vec![second(&[])]);
-        assert_eq!((plan.steps[0].action, plan.steps[0].changes[0].field.as_str()), (Action::Update, DATA));
+        plan.apply_blob_comparison(vec![second(&[])]);
+        assert_eq!((plan.steps[0].action, plan.steps[0].changes[0].field.as_str()), (Action::Update, DATA_FIELD));
         assert!(!serde_json::to_string(&plan).unwrap().contains("hunter"));
     }
 
@@ -573,14 +578,14 @@ mod tests {
     fn services_whose_tasks_another_content_replaces_are_named() {
         let state = done(planned(FILE, &State::default(), false));
         let mut plan = planned(&FILE.replace("hello", "bye"), &state, false);
-        let replaced = plan.compared(vec![second(&["app_web"])]);
-        plan.follow(replaced.iter().map(|id| state.services[id].clone()).collect());
+        let replaced = plan.apply_blob_comparison(vec![second(&["app_web"])]);
+        plan.add_dependent_services(replaced.iter().map(|id| state.services[id].clone()).collect());
         assert_eq!(plan.changed["app_web"].task_template.force_update, 1, "each of its tasks is an old one");
-        plan.name_tasks(BTreeMap::from([("app_web".to_owned(), vec!["app_web.1".to_owned()])]));
+        plan.set_replaced_tasks(BTreeMap::from([("app_web".to_owned(), vec!["app_web.1".to_owned()])]));
         let steps: Vec<_> = plan.steps.iter().map(|step| (step.action, step.name.as_str())).collect();
         assert_eq!(steps, [(Action::Update, "app_page"), (Action::Replace, "app_web")]);
         assert_eq!(plan.steps[1].tasks, ["app_web.1"]);
-        assert!(matches!(plan.steps[1].asked, Asked::Service(..)), "it is updated in its turn");
+        assert!(matches!(plan.steps[1].asked, StepRequest::Service(..)), "it is updated in its turn");
         assert_eq!(plan.unchanged, ["app_db"]);
     }
 
@@ -589,7 +594,7 @@ mod tests {
         let state = done(planned(FILE, &State::default(), false));
         let mut plan = planned(FILE, &state, false);
         plan.steps[0].refuse("too long".to_owned());
-        assert!(plan.compared(Vec::new()).is_empty());
+        assert!(plan.apply_blob_comparison(Vec::new()).is_empty());
         assert_eq!(plan.steps[0].action, Action::Update);
     }
 }

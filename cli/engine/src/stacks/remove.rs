@@ -6,10 +6,10 @@ use std::time::Duration;
 use skep_cluster::api::{ListNodesRequest, ListTasksRequest};
 use skep_cluster::model::{Node, Task};
 
-use super::deploy::Told;
-use super::of_stack;
+use super::deploy::StepNotice;
 use super::plan::Kind;
-use super::state::belongs;
+use super::stack_filters;
+use super::state::belongs_to_stack;
 use crate::ErrorKind;
 use crate::blobs::{BlobKind, ListBlobs};
 use crate::client::Swarm;
@@ -20,7 +20,7 @@ use crate::services::ListServices;
 use crate::services::tasks::{ListTasks, ListedTask};
 
 /// How often to poll for the end of tasks.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What came of removing a stack.
 #[derive(Debug, Default)]
@@ -38,23 +38,23 @@ impl Swarm {
     ///
     /// # Errors
     /// [`ErrorKind::NotAManager`].
-    pub async fn remove_stack(&self, stack: &str, tell: &mut dyn FnMut(Told)) -> Result<RemovedStack> {
+    pub async fn remove_stack(&self, stack: &str, tell: &mut dyn FnMut(StepNotice)) -> Result<RemovedStack> {
         let mut removed = RemovedStack::default();
-        for service in self.list_services(&ListServices { filters: of_stack(stack) }).await? {
-            tell(Told::new("Removing", Kind::Service, service.name()));
-            removed.note(self.remove_service(&service.id).await);
+        for service in self.list_services(&ListServices { filters: stack_filters(stack) }).await? {
+            tell(StepNotice::new("Removing", Kind::Service, service.name()));
+            removed.record_result(self.remove_service(&service.id).await);
             removed.services.push(service.id);
         }
         for (kind, word) in [(BlobKind::Secret, Kind::Secret), (BlobKind::Config, Kind::Config)] {
-            for blob in self.list_blobs(kind, &ListBlobs { filters: of_stack(stack) }).await? {
-                tell(Told::new("Removing", word, blob.name()));
-                removed.note(self.remove_blob(kind, &blob.id).await);
+            for blob in self.list_blobs(kind, &ListBlobs { filters: stack_filters(stack) }).await? {
+                tell(StepNotice::new("Removing", word, blob.name()));
+                removed.record_result(self.remove_blob(kind, &blob.id).await);
             }
         }
         let networks = self.engine().list_networks(&ListNetworks::default()).await?.networks.into_iter();
-        for network in networks.filter(|one| one.scope == "swarm" && belongs(one.labels.as_ref(), stack)) {
-            tell(Told::new("Removing", Kind::Network, &network.name));
-            removed.note(self.engine().remove_network(&network.id).await);
+        for network in networks.filter(|one| one.scope == "swarm" && belongs_to_stack(one.labels.as_ref(), stack)) {
+            tell(StepNotice::new("Removing", Kind::Network, &network.name));
+            removed.record_result(self.engine().remove_network(&network.id).await);
         }
         Ok(removed)
     }
@@ -74,7 +74,7 @@ impl Swarm {
     ///
     /// # Errors
     /// [`ErrorKind::NotAManager`].
-    pub async fn services_ended(&self, services: &[String]) -> Result<()> {
+    pub async fn wait_for_tasks_to_stop(&self, services: &[String]) -> Result<()> {
         let request = ListTasksRequest { service_ids: services.to_vec(), ..ListTasksRequest::default() };
         while !services.is_empty() {
             let mut tasks = self.client().list_tasks(request.clone()).await?.tasks.into_iter().map(Task::from);
@@ -83,14 +83,20 @@ impl Swarm {
             if !tasks.any(|task| task.is_on_its_node() && answering.contains(&task.node_id)) {
                 break;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `wait_for_tasks_to_stop`")]
+    pub async fn services_ended(&self, services: &[String]) -> Result<()> {
+        self.wait_for_tasks_to_stop(services).await
     }
 }
 
 impl RemovedStack {
-    fn note(&mut self, done: Result<()>) {
+    fn record_result(&mut self, done: Result<()>) {
         self.count += 1;
         match done {
             // Not found means that another client removed it first.

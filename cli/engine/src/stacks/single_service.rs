@@ -35,9 +35,9 @@ impl Swarm {
     }
 
     async fn plan_service(&self, id: String, comparison: Comparison, warnings: Vec<String>) -> Result<Plan> {
-        let mut plan = plan::of_service(id, comparison, warnings);
-        plan.name_tasks(self.tasks_replaced_by(&plan.changed).await?);
-        self.try_plan(&mut plan).await?;
+        let mut plan = plan::single_service_plan(id, comparison, warnings);
+        plan.set_replaced_tasks(self.tasks_replaced_by(&plan.changed).await?);
+        self.dry_run_plan(&mut plan).await?;
         Ok(plan)
     }
 }

@@ -13,7 +13,8 @@ use skep_image::Platform;
 
 use super::{IMAGE, NAMESPACE, devices, names};
 use crate::compose::shared::{
-    self, FILE_MODE, health, host_line, labelled, limits, mount, refused, replicas, variables,
+    self, DEFAULT_FILE_MODE, host_line, invalid_project, limits, replicas, to_docker_mount, to_env_list,
+    to_health_config, with_labels,
 };
 use crate::docker::Empty;
 use crate::docker::mount::{Driver, Mount};
@@ -23,10 +24,10 @@ use crate::docker::service::{
     ReplicatedJob, ResourceRequirements, RestartPolicy, ServiceSpec, Spread, TaskSpec, Ulimit, UpdateConfig,
 };
 use crate::error::Result;
-use crate::services::drop_unheeded;
+use crate::services::drop_ignored_settings;
 
 /// Keys without which a service is not what its file says.
-const REFUSED: &[(&str, &str)] = &[
+const REJECTED_KEYS: &[(&str, &str)] = &[
     ("credential_spec", "it is for containers of Windows"),
     ("external_links", "there are no links in a swarm: put both services on a network that is external"),
     ("pre_start", "tasks have no pre-start hooks: make it a service of its own, and let this one depend on it"),
@@ -36,7 +37,7 @@ const REFUSED: &[(&str, &str)] = &[
 ];
 
 /// Keys that a service can do without.
-const LEFT_OUT: &[(&str, &str)] = &[
+const IGNORED_KEYS: &[(&str, &str)] = &[
     ("annotations", "tasks have none"),
     ("attach", "it is for `skep compose up`: see `skep service logs`"),
     ("blkio_config", "there are no such limits for tasks"),
@@ -70,7 +71,7 @@ pub(super) struct References<'a> {
 }
 
 impl<'a> References<'a> {
-    pub(super) fn of(project: &'a Project) -> Self {
+    pub(super) fn collect(project: &'a Project) -> Self {
         let dependencies = project.services.values().flat_map(|service| &service.depends_on);
         let awaited = dependencies.filter(|(_, dependency)| dependency.condition == Condition::Completed);
         Self {
@@ -84,32 +85,32 @@ impl<'a> References<'a> {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the line of what a swarm cannot do.
-pub(super) fn service(
+pub(super) fn to_service_spec(
     project: &Project,
     references: &References<'_>,
     key: &str,
     service: &Service,
     warnings: &mut Vec<Warning>,
 ) -> Result<ServiceSpec> {
-    check(project, key, service, warnings)?;
+    check_unsupported_keys(project, key, service, warnings)?;
     let deploy = service.deploy.clone().unwrap_or_default();
-    let image = image(project, key, service);
+    let image = image_name(project, key, service);
     let namespace = (NAMESPACE, project.name.as_str());
     let name = |key: &str| format!("{}_{key}", project.name);
     let after = service.depends_on.iter().map(|(other, dependency)| Dependency {
         service: name(other),
-        condition: Some(condition(dependency.condition).to_owned()),
+        condition: Some(condition_name(dependency.condition).to_owned()),
     });
-    let mode = mode(project, key, service, references.awaited.contains(key))?;
+    let mode = service_mode(project, key, service, references.awaited.contains(key))?;
     let mut spec = ServiceSpec {
         name: Some(name(key)),
-        labels: Some(labelled(&deploy.labels, [namespace, (IMAGE, image.as_str())])),
+        labels: Some(with_labels(&deploy.labels, [namespace, (IMAGE, image.as_str())])),
         task_template: TaskSpec {
-            container_spec: Some(container(project, key, service, warnings)?),
+            container_spec: Some(to_container_spec(project, key, service, warnings)?),
             resources: Some(resources(service)),
             restart_policy: restart_policy(service),
             placement: Some(placement(project, key, service, &deploy.placement)?),
-            networks: Some(networks(project, key, service, references.linked.contains(key))?),
+            networks: Some(network_attachments(project, key, service, references.linked.contains(key))?),
             log_driver: service
                 .logging
                 .as_ref()
@@ -127,15 +128,15 @@ pub(super) fn service(
         after: Some(after.collect()),
         ..ServiceSpec::default()
     };
-    for words in drop_unheeded(&mut spec) {
+    for words in drop_ignored_settings(&mut spec) {
         warnings.push(project.warning(&["services", key, "deploy"], words));
     }
     Ok(spec)
 }
 
 /// What the image is called: what is only built has the name that `compose build` gives it where nobody names the project.
-pub(super) fn image(project: &Project, key: &str, service: &Service) -> String {
-    shared::image(&project.usual_name, key, service)
+pub(super) fn image_name(project: &Project, key: &str, service: &Service) -> String {
+    shared::image_name(&project.usual_name, key, service)
 }
 
 /// Warns about keys that `deploy` overrides.
@@ -156,12 +157,12 @@ fn check_deploy(project: &Project, key: &str, service: &Service, warnings: &mut 
     }
 }
 
-fn check(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) -> Result<()> {
+fn check_unsupported_keys(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) -> Result<()> {
     let is_said = |field: &str| project.place(&["services", key, field]).is_some();
-    if let Some((field, words)) = REFUSED.iter().find(|(field, _)| is_said(field)) {
-        return Err(refused(project.refused(&["services", key, field], words)));
+    if let Some((field, words)) = REJECTED_KEYS.iter().find(|(field, _)| is_said(field)) {
+        return Err(invalid_project(project.key_error(&["services", key, field], words)));
     }
-    for (field, words) in LEFT_OUT.iter().filter(|(field, _)| is_said(field)) {
+    for (field, words) in IGNORED_KEYS.iter().filter(|(field, _)| is_said(field)) {
         warnings.push(project.warning(&["services", key, field], format!("not in a swarm: {words}")));
     }
     let restart = service.restart.as_deref().unwrap_or_default();
@@ -169,9 +170,9 @@ fn check(project: &Project, key: &str, service: &Service, warnings: &mut Vec<War
         restart.split_once(':').filter(|(_, count)| count.parse::<u64>().is_ok()).map_or(restart, |(policy, _)| policy);
     if !["", "no", "false", "always", "unless-stopped", "on-failure"].contains(&policy) {
         let words = format!("{restart:?} is not one of no, always, unless-stopped, on-failure[:COUNT]");
-        return Err(refused(project.refused(&["services", key, "restart"], words)));
+        return Err(invalid_project(project.key_error(&["services", key, "restart"], words)));
     }
-    shared::check(project, key, service, warnings)?;
+    shared::validate_common_keys(project, key, service, warnings)?;
     check_deploy(project, key, service, warnings);
     names::check(project, key, service, warnings);
     devices::check(project, key, service, warnings);
@@ -208,11 +209,16 @@ fn check(project: &Project, key: &str, service: &Service, warnings: &mut Vec<War
     Ok(())
 }
 
-fn container(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) -> Result<ContainerSpec> {
+fn to_container_spec(
+    project: &Project,
+    key: &str,
+    service: &Service,
+    warnings: &mut Vec<Warning>,
+) -> Result<ContainerSpec> {
     let of_service = |field: &str, mode: &Option<String>| match mode.as_deref() {
         Some(mode) if mode.starts_with("service:") || mode.starts_with("container:") => {
             let words = "tasks may be on different nodes, and share nothing with others";
-            Err(refused(project.refused(&["services", key, field], words)))
+            Err(invalid_project(project.key_error(&["services", key, field], words)))
         }
         mode => Ok(Some(mode.unwrap_or_default().to_owned())),
     };
@@ -221,15 +227,16 @@ fn container(project: &Project, key: &str, service: &Service, warnings: &mut Vec
         hard: Some(limit.hard),
         soft: Some(limit.soft),
     };
-    let mounts = service.volumes.iter().map(|one| mount(project, one, (NAMESPACE, project.name.as_str())));
-    let mounts = mounts.chain(service.tmpfs.iter().filter_map(|text| tmpfs(project, key, text, warnings))).collect();
+    let mounts = service.volumes.iter().map(|one| to_docker_mount(project, one, (NAMESPACE, project.name.as_str())));
+    let mounts =
+        mounts.chain(service.tmpfs.iter().filter_map(|text| parse_tmpfs(project, key, text, warnings))).collect();
     Ok(ContainerSpec {
-        image: Some(image(project, key, service)),
-        labels: Some(labelled(&service.labels, [(NAMESPACE, project.name.as_str())])),
+        image: Some(image_name(project, key, service)),
+        labels: Some(with_labels(&service.labels, [(NAMESPACE, project.name.as_str())])),
         command: service.entrypoint.clone(),
         args: service.command.clone(),
         hostname: service.hostname.clone(),
-        env: Some(variables(&service.environment)),
+        env: Some(to_env_list(&service.environment)),
         dir: service.working_dir.clone(),
         user: service.user.clone(),
         groups: Some(service.group_add.clone()),
@@ -240,15 +247,15 @@ fn container(project: &Project, key: &str, service: &Service, warnings: &mut Vec
         read_only: service.read_only,
         mounts: Some(mounts),
         stop_grace_period: service.stop_grace_period.map(|time| time.0),
-        healthcheck: service.healthcheck.as_ref().map(health),
+        healthcheck: service.healthcheck.as_ref().map(to_health_config),
         hosts: Some(service.extra_hosts.iter().map(|text| host_line(text)).collect()),
         dns_config: Some(DnsConfig {
             nameservers: Some(service.dns.clone()),
             search: Some(service.dns_search.clone()),
             options: Some(service.dns_opt.clone()),
         }),
-        secrets: Some(service.secrets.iter().map(|file| secret(project, file)).collect()),
-        configs: Some(service.configs.iter().map(|file| config(project, file)).collect()),
+        secrets: Some(service.secrets.iter().map(|file| secret_reference(project, file)).collect()),
+        configs: Some(service.configs.iter().map(|file| config_reference(project, file)).collect()),
         isolation: service.isolation.clone(),
         sysctls: Some(service.sysctls.clone()),
         capability_add: Some(capabilities(&service.cap_add)),
@@ -263,16 +270,16 @@ fn container(project: &Project, key: &str, service: &Service, warnings: &mut Vec
         userns_mode: Some(service.userns_mode.clone().unwrap_or_default()),
         shm_size: Some(service.shm_size.unwrap_or_default().0),
         security_opt: Some(service.security_opt.clone()),
-        post_start: Some(service.post_start.iter().map(hook).collect()),
-        pre_stop: Some(service.pre_stop.iter().map(hook).collect()),
+        post_start: Some(service.post_start.iter().map(to_docker_hook).collect()),
+        pre_stop: Some(service.pre_stop.iter().map(to_docker_hook).collect()),
         ..ContainerSpec::default()
     })
 }
 
-fn hook(hook: &model::Hook) -> Hook {
+fn to_docker_hook(hook: &model::Hook) -> Hook {
     Hook {
         cmd: hook.command.clone(),
-        env: variables(&hook.environment),
+        env: to_env_list(&hook.environment),
         user: hook.user.clone().unwrap_or_default(),
         working_dir: hook.working_dir.clone().unwrap_or_default(),
         privileged: hook.privileged,
@@ -281,7 +288,7 @@ fn hook(hook: &model::Hook) -> Hook {
 
 /// `PATH[:OPTIONS]`, of which tasks know two; others say what every tmpfs is.
 /// With any other option it is left out, as `docker stack` leaves out every `tmpfs`.
-fn tmpfs(project: &Project, key: &str, text: &str, warnings: &mut Vec<Warning>) -> Option<Mount> {
+fn parse_tmpfs(project: &Project, key: &str, text: &str, warnings: &mut Vec<Warning>) -> Option<Mount> {
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
     let mut memory = model::Tmpfs::default();
     let is_so_anyway = |option: &&str| matches!(*option, "" | "rw" | "noexec" | "nosuid" | "nodev");
@@ -305,36 +312,36 @@ fn tmpfs(project: &Project, key: &str, text: &str, warnings: &mut Vec<Warning>) 
     }
     let (kind, target) = ("tmpfs".to_owned(), target.to_owned());
     let asked = model::Mount { r#type: kind, target, tmpfs: Some(memory), ..model::Mount::default() };
-    Some(mount(project, &asked, (NAMESPACE, project.name.as_str())))
+    Some(to_docker_mount(project, &asked, (NAMESPACE, project.name.as_str())))
 }
 
 /// Fills in all fields as `inspect` will report them, so that changes can be detected.
-fn target(file: &FileMount, target: &str) -> FileTarget {
+fn file_target(file: &FileMount, target: &str) -> FileTarget {
     FileTarget {
         name: Some(file.target.clone().unwrap_or_else(|| target.to_owned())),
         uid: Some(file.uid.clone().unwrap_or_else(|| "0".to_owned())),
         gid: Some(file.gid.clone().unwrap_or_else(|| "0".to_owned())),
-        mode: Some(file.mode.map_or(FILE_MODE, |mode| mode.0)),
+        mode: Some(file.mode.map_or(DEFAULT_FILE_MODE, |mode| mode.0)),
     }
 }
 
-fn secret(project: &Project, file: &FileMount) -> FileReference {
+fn secret_reference(project: &Project, file: &FileMount) -> FileReference {
     FileReference {
-        file: Some(target(file, &file.source)),
+        file: Some(file_target(file, &file.source)),
         secret_name: project.secrets.get(&file.source).map(|secret| secret.name.clone()),
         ..FileReference::default()
     }
 }
 
-fn config(project: &Project, file: &FileMount) -> FileReference {
+fn config_reference(project: &Project, file: &FileMount) -> FileReference {
     FileReference {
-        file: Some(target(file, &format!("/{}", file.source))),
+        file: Some(file_target(file, &format!("/{}", file.source))),
         config_name: project.configs.get(&file.source).map(|config| config.name.clone()),
         ..FileReference::default()
     }
 }
 
-fn condition(condition: Condition) -> &'static str {
+fn condition_name(condition: Condition) -> &'static str {
     match condition {
         Condition::Started => "started",
         Condition::Healthy => "healthy",
@@ -343,7 +350,7 @@ fn condition(condition: Condition) -> &'static str {
 }
 
 /// The service's mode and task count. A service that others wait on to complete is a job by default.
-fn mode(project: &Project, key: &str, service: &Service, is_awaited: bool) -> Result<Mode> {
+fn service_mode(project: &Project, key: &str, service: &Service, is_awaited: bool) -> Result<Mode> {
     let count = replicas(service);
     let asked = service.deploy.as_ref().and_then(|deploy| deploy.mode.as_deref());
     let usual = if is_awaited { "replicated-job" } else { "replicated" };
@@ -357,7 +364,7 @@ fn mode(project: &Project, key: &str, service: &Service, is_awaited: bool) -> Re
         "global-job" => Ok(Mode { global_job: Some(Empty {}), ..Mode::default() }),
         other => {
             let words = format!("unknown mode {other:?}: use replicated, global, replicated-job or global-job");
-            Err(refused(project.refused(&["services", key, "deploy", "mode"], words)))
+            Err(invalid_project(project.key_error(&["services", key, "deploy", "mode"], words)))
         }
     }
 }
@@ -422,7 +429,8 @@ fn placement(project: &Project, key: &str, service: &Service, asked: &model::Pla
     let mut constraints = asked.constraints.clone();
     if let Some(text) = service.platform.as_deref().filter(|text| !text.is_empty()) {
         let platform = text.parse::<Platform>();
-        let platform = platform.map_err(|error| refused(project.refused(&["services", key, "platform"], error)))?;
+        let platform =
+            platform.map_err(|error| invalid_project(project.key_error(&["services", key, "platform"], error)))?;
         constraints.push(format!("node.platform.os=={}", platform.os));
         constraints.push(format!("node.platform.arch=={}", platform.architecture));
     }
@@ -450,11 +458,16 @@ fn update_config(asked: &Update) -> Result<UpdateConfig> {
     })
 }
 
-fn networks(project: &Project, key: &str, service: &Service, is_linked: bool) -> Result<Vec<NetworkAttachmentConfig>> {
+fn network_attachments(
+    project: &Project,
+    key: &str,
+    service: &Service,
+    is_linked: bool,
+) -> Result<Vec<NetworkAttachmentConfig>> {
     if let Some(mode) = &service.network_mode {
         if !PREDEFINED_NETWORKS.contains(&mode.as_str()) {
             let words = "tasks may be on different nodes: use networks";
-            return Err(refused(project.refused(&["services", key, "network_mode"], words)));
+            return Err(invalid_project(project.key_error(&["services", key, "network_mode"], words)));
         }
         return Ok(vec![NetworkAttachmentConfig { target: Some(mode.clone()), ..NetworkAttachmentConfig::default() }]);
     }
@@ -470,14 +483,15 @@ fn networks(project: &Project, key: &str, service: &Service, is_linked: bool) ->
         if let Some((field, _)) = fixed.iter().find(|(_, is_asked)| *is_asked) {
             let words =
                 "tasks get their addresses from the swarm: reach the service by its name, or by an ipv4_address";
-            return Err(refused(project.refused(&["services", key, "networks", other, field], words)));
+            return Err(invalid_project(project.key_error(&["services", key, "networks", other, field], words)));
         }
         let Some(network) = project.networks.get(other) else { continue };
         let is_own = !PREDEFINED_NETWORKS.contains(&network.name.as_str());
         attached.push(NetworkAttachmentConfig {
             target: Some(network.name.clone()),
-            aliases: is_own
-                .then(|| if is_linked { names::on(project, key, other) } else { names::own(key, service, other) }),
+            aliases: is_own.then(|| {
+                if is_linked { names::aliases_on(project, key, other) } else { names::own_aliases(key, service, other) }
+            }),
             driver_opts: Some(asked.driver_opts).filter(|options| !options.is_empty()),
             virtual_address: Some(asked.ipv4_address.unwrap_or_default()),
         });
@@ -490,13 +504,14 @@ fn ports(project: &Project, key: &str, service: &Service, warnings: &mut Vec<War
     let (mut ports, path) = (Vec::<PortConfig>::new(), ["services", key, "ports"]);
     for port in &service.ports {
         let Some(text) = port.published.as_deref().filter(|text| !text.is_empty()) else {
-            ports.push(published(port, None));
+            ports.push(to_port_config(port, None));
             continue;
         };
-        let invalid =
-            || refused(project.refused(&path, format!("published port {text:?} is neither a port nor a range")));
+        let invalid = || {
+            invalid_project(project.key_error(&path, format!("published port {text:?} is neither a port nor a range")))
+        };
         let (first, last) = skep_common::port::parse_range(text).ok_or_else(invalid)?;
-        for new in (first..=last).map(|number| published(port, Some(number.into()))) {
+        for new in (first..=last).map(|number| to_port_config(port, Some(number.into()))) {
             let place =
                 |it: &PortConfig| (it.published_port, it.protocol.clone().unwrap_or("tcp".into()), it.host_ip.clone());
             let is_override = project.files.len() > 1 && first > 0;
@@ -517,7 +532,7 @@ fn ports(project: &Project, key: &str, service: &Service, warnings: &mut Vec<War
     Ok(ports)
 }
 
-fn published(port: &Port, published: Option<u32>) -> PortConfig {
+fn to_port_config(port: &Port, published: Option<u32>) -> PortConfig {
     PortConfig {
         name: port.name.clone(),
         protocol: port.protocol.clone(),
@@ -540,7 +555,8 @@ mod tests {
     fn asked(keys: &str) -> Result<(Value, Vec<String>)> {
         let project = project(&format!("services:\n  web:\n    image: nginx\n    {}\n", keys.replace('\n', "\n    ")));
         let mut warnings = Vec::new();
-        let spec = service(&project, &References::of(&project), "web", &project.services["web"], &mut warnings)?;
+        let spec =
+            to_service_spec(&project, &References::collect(&project), "web", &project.services["web"], &mut warnings)?;
         Ok((serde_json::to_value(spec).unwrap(), warnings.iter().map(ToString::to_string).collect()))
     }
 
@@ -622,7 +638,8 @@ mod tests {
     fn what_only_one_machine_does_is_named() {
         let text = "services:\n  web:\n    image: a\n    expose: [80]\n    depends_on:\n      db: {restart: true}\n  db: {image: b}\n";
         let (project, mut warnings) = (project(text), Vec::new());
-        service(&project, &References::of(&project), "web", &project.services["web"], &mut warnings).unwrap();
+        to_service_spec(&project, &References::collect(&project), "web", &project.services["web"], &mut warnings)
+            .unwrap();
         let warnings: Vec<String> = warnings.iter().map(ToString::to_string).collect();
         assert!(warnings[0].starts_with("/p/compose.yaml:4: services.web.expose: not in a swarm"), "{warnings:?}");
         assert!(warnings[1].starts_with("/p/compose.yaml:6: services.web.depends_on.db.restart: not"), "{warnings:?}");
@@ -633,7 +650,8 @@ mod tests {
         let text = "services:\n  web:\n    image: a\n    depends_on: {init: {condition: service_completed_successfully}}\n  init: {image: b}\n";
         let project = project(text);
         let spec = |key: &str| {
-            service(&project, &References::of(&project), key, &project.services[key], &mut Vec::new()).unwrap()
+            to_service_spec(&project, &References::collect(&project), key, &project.services[key], &mut Vec::new())
+                .unwrap()
         };
         assert!(spec("init").mode.replicated_job.is_some());
         let after = Dependency { service: "app_init".to_owned(), condition: Some("completed".to_owned()) };
@@ -685,8 +703,14 @@ mod tests {
         let text = "services:\n  web:\n    build: .\n    container_name: site\n";
         for (text, expected) in [(text.to_owned(), "p-web"), (format!("name: shop\n{text}"), "shop-web")] {
             let (project, mut warnings) = (project(&text), Vec::new());
-            let spec =
-                service(&project, &References::of(&project), "web", &project.services["web"], &mut warnings).unwrap();
+            let spec = to_service_spec(
+                &project,
+                &References::collect(&project),
+                "web",
+                &project.services["web"],
+                &mut warnings,
+            )
+            .unwrap();
             assert_eq!(spec.labels.unwrap()[IMAGE], expected);
             assert_eq!(spec.task_template.container_spec.unwrap().image.as_deref(), Some(expected));
             let names = spec.task_template.networks.unwrap().remove(0).aliases.unwrap();

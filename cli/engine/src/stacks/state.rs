@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures::future::join_all;
 use skep_image::PullOptions;
 
-use super::desired::Wanted;
+use super::desired::DesiredStack;
 use super::{IMAGE, NAMESPACE, ResolveImage};
 use crate::blobs::{BlobKind, ListBlobs};
 use crate::client::Swarm;
@@ -38,7 +38,7 @@ impl State {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for a network of this machine.
-    pub(super) fn check_external(&self, wanted: &Wanted) -> Result<()> {
+    pub(super) fn check_external(&self, wanted: &DesiredStack) -> Result<()> {
         for name in &wanted.external_networks {
             match self.networks.get(name) {
                 Some(network) if network.scope == "swarm" => {}
@@ -66,7 +66,7 @@ impl State {
 
     /// Names networks, secrets and configs by their ids, as the swarm does. Those that are yet to be made keep their names.
     /// A file means what its secrets and configs hold now, also of a service that has been rolled back to what they have held.
-    pub(super) fn identify(&self, spec: &mut ServiceSpec) {
+    pub(super) fn resolve_references(&self, spec: &mut ServiceSpec) {
         for attached in spec.task_template.networks.iter_mut().flatten() {
             let network = attached.target.as_ref().and_then(|name| self.networks.get(name));
             if let Some(network) = network.filter(|network| network.scope == "swarm") {
@@ -88,18 +88,18 @@ impl State {
         for file in container.secrets.iter_mut().flatten() {
             let secret = file.secret_name.as_ref().and_then(|name| self.secrets.get(name));
             file.secret_id = secret.map(|secret| secret.id.clone());
-            file.content_version = secret.and_then(|secret| missed_version(present?, secret));
+            file.content_version = secret.and_then(|secret| pending_content_version(present?, secret));
         }
         for file in container.configs.iter_mut().flatten() {
             let config = file.config_name.as_ref().and_then(|name| self.configs.get(name));
             file.config_id = config.map(|config| config.id.clone());
-            file.content_version = config.and_then(|config| missed_version(present?, config));
+            file.content_version = config.and_then(|config| pending_content_version(present?, config));
         }
     }
 }
 
 /// The version of a secret or a config that is in force, if a service has another one.
-fn missed_version(service: &Service, blob: &Blob) -> Option<u64> {
+fn pending_content_version(service: &Service, blob: &Blob) -> Option<u64> {
     let container = service.spec.task_template.container_spec.as_ref()?;
     let files = container.secrets.iter().chain(&container.configs).flatten();
     let own = files.filter(|file| file.secret_id.as_ref().or(file.config_id.as_ref()) == Some(&blob.id));
@@ -114,7 +114,7 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotAManager`].
     pub(super) async fn stack_state(&self, stack: &str) -> Result<State> {
-        let services = self.list_services(&ListServices { filters: super::of_stack(stack) }).await?;
+        let services = self.list_services(&ListServices { filters: super::stack_filters(stack) }).await?;
         let networks = self.engine().list_networks(&ListNetworks::default()).await?;
         if let Some(error) = networks.missing {
             return Err(error);
@@ -138,16 +138,16 @@ impl Swarm {
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a name that is none.
-    pub(super) async fn pin(
+    pub(super) async fn pin_stack_images(
         &self,
-        wanted: &mut Wanted,
+        wanted: &mut DesiredStack,
         state: &State,
         resolve: ResolveImage,
         registries: &PullOptions,
     ) -> Result<()> {
         let kept = |spec: &ServiceSpec| {
             let present = &state.services.get(spec.name.as_deref().unwrap_or_default())?.spec;
-            (label(present) == label(spec)).then_some(present)
+            (unpinned_image(present) == unpinned_image(spec)).then_some(present)
         };
         let mut names: Vec<String> = Vec::new();
         for spec in &wanted.services {
@@ -156,7 +156,7 @@ impl Swarm {
                 ResolveImage::Changed => kept(spec).is_none(),
                 ResolveImage::Never => false,
             };
-            let name = label(spec).unwrap_or_default();
+            let name = unpinned_image(spec).unwrap_or_default();
             if is_asked && !names.iter().any(|known| known == name) {
                 names.push(name.to_owned());
             }
@@ -167,16 +167,16 @@ impl Swarm {
             pinned.insert(name, image?);
         }
         for spec in &mut wanted.services {
-            let image = pinned.get(label(spec).unwrap_or_default());
+            let image = pinned.get(unpinned_image(spec).unwrap_or_default());
             match (image, kept(spec)) {
-                (Some(image), present) if present.is_none() || image.is_certain() => {
+                (Some(image), present) if present.is_none() || image.is_resolved() => {
                     set_image(spec, &image.name, &image.platforms);
                     let warning = image.warning.clone();
                     wanted.warnings.extend(warning.filter(|words| !wanted.warnings.contains(words)));
                 }
                 (image, Some(present)) => {
                     let warning = image.map(|_| {
-                        let name = label(spec).unwrap_or_default();
+                        let name = unpinned_image(spec).unwrap_or_default();
                         let service = spec.name.as_deref().unwrap_or_default();
                         format!("image {name} could not be accessed on a registry: {service} keeps the one that it has")
                     });
@@ -194,7 +194,7 @@ impl Swarm {
 }
 
 /// What the file calls a service's image.
-fn label(spec: &ServiceSpec) -> Option<&str> {
+fn unpinned_image(spec: &ServiceSpec) -> Option<&str> {
     spec.labels.as_ref()?.get(IMAGE).map(String::as_str)
 }
 
@@ -205,7 +205,7 @@ fn set_image(spec: &mut ServiceSpec, name: &str, platforms: &[crate::docker::ser
 }
 
 /// Whether something belongs to a stack.
-pub(super) fn belongs(labels: Option<&BTreeMap<String, String>>, stack: &str) -> bool {
+pub(super) fn belongs_to_stack(labels: Option<&BTreeMap<String, String>>, stack: &str) -> bool {
     labels.and_then(|labels| labels.get(NAMESPACE)).is_some_and(|name| name == stack)
 }
 
@@ -214,13 +214,13 @@ pub(super) fn belongs(labels: Option<&BTreeMap<String, String>>, stack: &str) ->
 mod tests {
     use super::*;
     use crate::compose::fixture::project;
-    use crate::stacks::desired::wanted;
+    use crate::stacks::desired::desired_stack;
 
     #[test]
     fn what_is_external_has_to_be_there() {
         let text = "services: {web: {image: a, networks: [back], secrets: [word]}}\nnetworks: {back: {external: true}}\n\
                     secrets: {word: {external: true}}\n";
-        let (wanted, mut state) = (wanted(&project(text)).unwrap(), State::default());
+        let (wanted, mut state) = (desired_stack(&project(text)).unwrap(), State::default());
         let refusal = |state: &State| state.check_external(&wanted).unwrap_err().to_string();
         assert!(refusal(&state).contains("network \"back\" is declared as external, but could not be found"));
         let mut network = Network { scope: "local".to_owned(), ..Network::default() };

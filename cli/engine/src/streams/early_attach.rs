@@ -26,7 +26,7 @@ impl Engine {
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that is paused or about to be restarted.
     pub async fn attach_ahead(&self, container: &str, attach: Attach) -> Result<Attachment> {
         let container = container.to_owned();
-        self.aside(move |runtime| {
+        self.run_blocking(move |runtime| {
             let (record, _) = runtime.record(&container)?;
             Ok(Attachment {
                 has_terminal: record.config.tty,
@@ -44,12 +44,18 @@ impl Attachment {
     ///
     /// # Errors
     /// The container was removed instead, or could not be started.
+    pub async fn await_session(self) -> Result<AsyncSession> {
+        await_session(self.ahead).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `await_session`")]
     pub async fn session(self) -> Result<AsyncSession> {
-        session(self.ahead).await
+        self.await_session().await
     }
 }
 
-pub(super) async fn session(ahead: Ahead) -> Result<AsyncSession> {
+pub(super) async fn await_session(ahead: Ahead) -> Result<AsyncSession> {
     let awaited = match ahead {
         Ahead::Running(session) => return AsyncSession::new(session),
         Ahead::Awaited(awaited) => awaited,

@@ -6,7 +6,7 @@ use futures::{Stream, stream};
 use skep_runtime::{Follow, Read};
 use tokio::net::unix::pipe::Receiver;
 
-use crate::blocking::look;
+use crate::blocking::blocking_read;
 use crate::error::Result;
 
 /// Entries that are read at once: files are read on a thread for what blocks.
@@ -40,8 +40,8 @@ impl<R: Follow<Entry: Send> + Send + 'static> Follower<R> {
                 return Ok(Some(entry));
             }
             let Some(mut reader) = self.reader.take() else { return Ok(None) };
-            let (reader, ready, ended) = look(move || {
-                let (ready, ended) = batch(reader.as_mut())?;
+            let (reader, ready, ended) = blocking_read(move || {
+                let (ready, ended) = read_batch(reader.as_mut())?;
                 Ok((reader, ready, ended))
             })
             .await?;
@@ -51,13 +51,13 @@ impl<R: Follow<Entry: Send> + Send + 'static> Follower<R> {
                 self.reader = Some(reader);
             }
             if self.ready.is_empty() && !ended {
-                tokio::time::timeout(patience, changed(self.changes.as_ref())).await.ok();
+                tokio::time::timeout(patience, wait_for_change(self.changes.as_ref())).await.ok();
             }
         }
     }
 }
 
-async fn changed(changes: Option<&Receiver>) {
+async fn wait_for_change(changes: Option<&Receiver>) {
     let Some(changes) = changes else { return std::future::pending().await };
     while changes.readable().await.is_ok() {
         // Declared after the await, so that it is not part of every waiting future.
@@ -70,7 +70,7 @@ async fn changed(changes: Option<&Receiver>) {
 }
 
 /// What can be read without waiting, up to a bound, and whether that was all.
-fn batch<R: Follow>(reader: &mut R) -> Result<(VecDeque<R::Entry>, bool)> {
+fn read_batch<R: Follow>(reader: &mut R) -> Result<(VecDeque<R::Entry>, bool)> {
     let (mut ready, mut bytes) = (VecDeque::new(), 0);
     while ready.len() < BATCH && bytes < BATCH_BYTES {
         match reader.try_next()? {

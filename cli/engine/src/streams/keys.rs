@@ -3,7 +3,7 @@
 use crate::error::{Error, Result};
 
 /// Ctrl-P Ctrl-Q.
-const USUAL: [u8; 2] = [0x10, 0x11];
+const DEFAULT_KEYS: [u8; 2] = [0x10, 0x11];
 
 /// Finds them in what a user types.
 #[derive(Debug)]
@@ -15,7 +15,7 @@ pub struct DetachKeys {
 impl DetachKeys {
     /// `None` is Ctrl-P Ctrl-Q; without a key, nothing is found.
     pub fn new(keys: Option<&[u8]>) -> Self {
-        Self { keys: keys.unwrap_or(&USUAL).to_vec(), matched: 0 }
+        Self { keys: keys.unwrap_or(&DEFAULT_KEYS).to_vec(), matched: 0 }
     }
 
     /// What the program is to get, and whether the user leaves. Keys that might be the beginning are held back until the
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn they_have_names() {
-        assert_eq!(detach_keys("ctrl-p,ctrl-q").unwrap(), USUAL);
+        assert_eq!(detach_keys("ctrl-p,ctrl-q").unwrap(), DEFAULT_KEYS);
         assert_eq!(detach_keys("a,ctrl-a").unwrap(), [97, 1]);
         for unknown in ["ctrl-1", "ctrl-", "ab", ""] {
             assert!(detach_keys(unknown).is_err(), "{unknown}");

@@ -19,7 +19,9 @@ pub use self::early_attach::Attachment;
 pub use events::events;
 pub use keys::{DetachKeys, detach_keys};
 pub use logs::logs;
-pub use progress::{Teller, progress};
+#[allow(deprecated)]
+pub use progress::Teller;
+pub use progress::{ProgressReporter, progress};
 pub use session::{AsyncSession, SessionInput};
 pub use stats::stats;
 pub use wait::{WaitCondition, wait};
@@ -29,7 +31,7 @@ use std::time::Duration;
 use futures::Stream;
 use skep_runtime::{Attach, ExecOptions, LogEntry, LogOptions, Runtime, StatsSample};
 
-use crate::blocking::{aside, look};
+use crate::blocking::{blocking_read, run_blocking};
 use crate::engine::Engine;
 use crate::error::Result;
 
@@ -40,7 +42,7 @@ impl Engine {
     /// As [`Runtime::exec`].
     pub async fn exec(&self, container: &str, options: ExecOptions) -> Result<AsyncSession> {
         let container = container.to_owned();
-        AsyncSession::new(self.aside(move |runtime| runtime.exec(&container, &options)).await?)
+        AsyncSession::new(self.run_blocking(move |runtime| runtime.exec(&container, &options)).await?)
     }
 
     /// Runs a program in a container, and leaves it alone.
@@ -49,7 +51,7 @@ impl Engine {
     /// As [`Runtime::exec_detached`].
     pub async fn exec_detached(&self, container: &str, options: ExecOptions) -> Result<()> {
         let container = container.to_owned();
-        self.aside(move |runtime| runtime.exec_detached(&container, &options)).await
+        self.run_blocking(move |runtime| runtime.exec_detached(&container, &options)).await
     }
 
     /// Connects to the streams of a container that runs.
@@ -58,7 +60,7 @@ impl Engine {
     /// As [`Runtime::attach`].
     pub async fn attach(&self, container: &str, attach: Attach) -> Result<AsyncSession> {
         let container = container.to_owned();
-        AsyncSession::new(self.aside(move |runtime| runtime.attach(&container, attach)).await?)
+        AsyncSession::new(self.run_blocking(move |runtime| runtime.attach(&container, attach)).await?)
     }
 
     /// Starts a container, connected to its streams before its program runs.
@@ -67,7 +69,7 @@ impl Engine {
     /// As [`Runtime::start_attached`].
     pub async fn start_attached(&self, container: &str, attach: Attach) -> Result<AsyncSession> {
         let container = container.to_owned();
-        AsyncSession::new(self.aside(move |runtime| runtime.start_attached(&container, attach)).await?)
+        AsyncSession::new(self.run_blocking(move |runtime| runtime.start_attached(&container, attach)).await?)
     }
 
     /// A container's output, oldest first.
@@ -80,7 +82,7 @@ impl Engine {
         options: LogOptions,
     ) -> Result<impl Stream<Item = Result<LogEntry>> + Send + use<>> {
         let container = container.to_owned();
-        Ok(logs(self.look(move |runtime| runtime.logs(&container, options)).await?))
+        Ok(logs(self.read_with_runtime(move |runtime| runtime.logs(&container, options)).await?))
     }
 
     /// Whether a container's program has a terminal: one output.
@@ -89,7 +91,7 @@ impl Engine {
     /// [`crate::ErrorKind::NotFound`].
     pub async fn has_terminal(&self, container: &str) -> Result<bool> {
         let container = container.to_owned();
-        self.look(move |runtime| Ok(runtime.record(&container)?.0.config.tty)).await
+        self.read_with_runtime(move |runtime| Ok(runtime.record(&container)?.0.config.tty)).await
     }
 
     /// What a container uses, now and after every `interval`.
@@ -103,25 +105,25 @@ impl Engine {
     ) -> Result<impl Stream<Item = Result<StatsSample>> + Send + use<>> {
         let runtime = self.runtime()?;
         let container = container.to_owned();
-        let id = self.look(move |runtime| runtime.resolve(&container)).await?;
+        let id = self.read_with_runtime(move |runtime| runtime.resolve(&container)).await?;
         Ok(stats(runtime, id, interval))
     }
 
     /// Does on another thread what blocks for a moment.
-    async fn aside<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Runtime) -> skep_runtime::Result<T> + Send + 'static,
     ) -> Result<T> {
         let engine = self.clone();
-        aside(move || Ok(work(&engine.runtime()?)?)).await
+        run_blocking(move || Ok(work(&engine.runtime()?)?)).await
     }
 
     /// The same for read-only work.
-    async fn look<T: Send + 'static>(
+    async fn read_with_runtime<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Runtime) -> skep_runtime::Result<T> + Send + 'static,
     ) -> Result<T> {
         let engine = self.clone();
-        look(move || Ok(work(&engine.runtime()?)?)).await
+        blocking_read(move || Ok(work(&engine.runtime()?)?)).await
     }
 }

@@ -22,24 +22,24 @@ const BAR_WIDTH: u64 = 50;
 /// Runs `work` while the stream is polled and yields its progress. Dropping the stream cancels the work.
 pub fn progress<F, W, E>(work: F) -> impl Stream<Item = Result<Line, E>> + Send
 where
-    F: FnOnce(Arc<Teller>) -> W,
+    F: FnOnce(Arc<ProgressReporter>) -> W,
     W: Future<Output = Result<(), E>> + Send + 'static,
     E: Send + 'static,
 {
-    let teller = Arc::new(Teller::default());
+    let teller = Arc::new(ProgressReporter::default());
     let work = work(Arc::clone(&teller)).boxed();
-    let working = Working { teller, work: Some(work), failure: None };
+    let working = ProgressStream { teller, work: Some(work), failure: None };
     stream::try_unfold(working, async |mut working| working.next().await.map(|line| line.map(|line| (line, working))))
 }
 
-struct Working<E> {
-    teller: Arc<Teller>,
+struct ProgressStream<E> {
+    teller: Arc<ProgressReporter>,
     /// `None` once it has come to its end.
     work: Option<BoxFuture<'static, Result<(), E>>>,
     failure: Option<E>,
 }
 
-impl<E> Working<E> {
+impl<E> ProgressStream<E> {
     async fn next(&mut self) -> Result<Option<Line>, E> {
         loop {
             if let Some(line) = self.teller.pop() {
@@ -60,61 +60,71 @@ impl<E> Working<E> {
 
 /// The sink to which the work reports progress.
 #[derive(Debug, Default)]
-pub struct Teller {
-    waiting: Mutex<Waiting>,
+pub struct ProgressReporter {
+    waiting: Mutex<LineQueue>,
     filled: Notify,
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `ProgressReporter`")]
+pub type Teller = ProgressReporter;
+
 #[derive(Debug, Default)]
-struct Waiting {
+struct LineQueue {
     heading: Option<Line>,
     lines: VecDeque<Line>,
     /// How many bytes of each layer were told last.
     counted: HashMap<Digest, u64>,
 }
 
-impl Teller {
+impl ProgressReporter {
     /// Queues a heading that is sent only before a next line: a pull starts once the registry has responded.
     pub fn announce(&self, heading: Line) {
-        self.waiting().heading = Some(heading);
+        self.lock_queue().heading = Some(heading);
     }
 
     /// Tells a line.
-    pub fn tell(&self, line: Line) {
-        let mut waiting = self.waiting();
+    pub fn report(&self, line: Line) {
+        let mut waiting = self.lock_queue();
         let heading = waiting.heading.take();
         waiting.lines.extend(heading);
         waiting.lines.push_back(line);
         self.filled.notify_one();
     }
 
-    fn pop(&self) -> Option<Line> {
-        self.waiting().lines.pop_front()
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `report`")]
+    pub fn tell(&self, line: Line) {
+        self.report(line)
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+    fn pop(&self) -> Option<Line> {
+        self.lock_queue().lines.pop_front()
+    }
+
+    fn lock_queue(&self) -> MutexGuard<'_, LineQueue> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Progress for Teller {
+impl Progress for ProgressReporter {
     fn layer(&self, digest: &Digest, event: LayerEvent) {
         if let Some((current, total)) = event.count()
-            && !self.waiting().counts(digest, current, total)
+            && !self.lock_queue().should_report(digest, current, total)
         {
             return;
         }
-        self.tell(line(digest, &event));
+        self.report(layer_line(digest, &event));
     }
 
     fn message(&self, text: &str) {
-        self.tell(Line::status(text));
+        self.report(Line::status(text));
     }
 }
 
-impl Waiting {
+impl LineQueue {
     /// Whether so many bytes of a layer are worth a line.
-    fn counts(&mut self, digest: &Digest, current: u64, total: u64) -> bool {
+    fn should_report(&mut self, digest: &Digest, current: u64, total: u64) -> bool {
         let last = self.counted.get(digest);
         let is_news = current == total || last.is_none_or(|last| last.abs_diff(current) >= STEP_BYTES);
         if !is_news || self.lines.len() >= COUNTS_MAX {
@@ -125,19 +135,19 @@ impl Waiting {
     }
 }
 
-fn line(digest: &Digest, event: &LayerEvent) -> Line {
+fn layer_line(digest: &Digest, event: &LayerEvent) -> Line {
     let (current, total) = event.count().unwrap_or_default();
     Line {
-        status: Some(words::of_layer(event)),
+        status: Some(words::layer_status(event)),
         progress_detail: Some(Detail { current, total }),
-        progress: (total > 0).then(|| bar(current, total)),
+        progress: (total > 0).then(|| progress_bar(current, total)),
         id: Some(digest.hex().chars().take(12).collect()),
         ..Line::default()
     }
 }
 
 /// `[=====>          ]  1.2MB/12MB`
-fn bar(current: u64, total: u64) -> String {
+fn progress_bar(current: u64, total: u64) -> String {
     let done = (u128::from(current) * u128::from(BAR_WIDTH) / u128::from(total)).min(u128::from(BAR_WIDTH)) as usize;
     let left = BAR_WIDTH as usize - done;
     let [current, total] = [current, total].map(|bytes| human::size(bytes as f64, 4));
@@ -225,7 +235,7 @@ mod tests {
 
     #[test]
     fn only_counts_are_left_out_for_a_slow_reader() {
-        let (teller, digest) = (Teller::default(), Digest::of(b"layer"));
+        let (teller, digest) = (ProgressReporter::default(), Digest::of(b"layer"));
         let total = 1 << 30;
         for current in (0..total).step_by(1 << 14) {
             teller.layer(&digest, LayerEvent::Downloading { current, total });
@@ -240,7 +250,7 @@ mod tests {
     #[test]
     fn lines_are_as_docker_writes_them() {
         let digest = Digest::of(b"");
-        let written = |event| serde_json::to_value(line(&digest, &event)).unwrap();
+        let written = |event| serde_json::to_value(layer_line(&digest, &event)).unwrap();
         assert_eq!(
             written(LayerEvent::Downloading { current: 1_500_000, total: 3_000_000 }),
             json!({

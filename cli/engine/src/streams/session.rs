@@ -7,13 +7,13 @@ use futures::{Stream, stream};
 use skep_runtime::{Input, Output, OutputDecoder, Peer, Session};
 use tokio::net::UnixStream;
 
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::error::{Error, Result};
 
 /// Bytes of one read.
 const READ_SIZE: usize = 16 << 10;
 /// Bytes of queued input above which senders wait.
-const WAITING_MAX: usize = 64 << 10;
+const PENDING_INPUT_MAX: usize = 64 << 10;
 
 /// The program's output, and its input. Dropping it leaves the program running; its input ends with the last
 /// [`SessionInput`], unless it is a terminal.
@@ -45,7 +45,7 @@ impl AsyncSession {
     /// The runtime has no input and output.
     pub fn new(session: Session) -> Result<Self> {
         let (socket, peer) = session.into_parts();
-        let socket = UnixStream::from_std(socket).map_err(|error| failed("watch a session", error))?;
+        let socket = UnixStream::from_std(socket).map_err(|error| system_error("watch a session", error))?;
         let input = SessionInput { shared: Arc::new(Shared { socket, peer, waiting: Mutex::default() }) };
         Ok(Self { input, decoder: OutputDecoder::default(), ended: false })
     }
@@ -74,8 +74,8 @@ impl AsyncSession {
                 self.ended = matches!(output, Output::Ended(_));
                 return Ok(Some(output));
             }
-            socket.readable().await.map_err(|error| failed("read from a session", error))?;
-            match read(socket, &mut self.decoder) {
+            socket.readable().await.map_err(|error| system_error("read from a session", error))?;
+            match read_available(socket, &mut self.decoder) {
                 Ok(count) if count > 0 => {}
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
                 // A connection that was cut may be at its end, or broken.
@@ -83,7 +83,7 @@ impl AsyncSession {
                     // A program on another machine is only known to be lost once both directions have ended.
                     rustix::net::shutdown(socket, rustix::net::Shutdown::Both).ok();
                     let peer = peer.clone();
-                    let exit_code = aside(move || Ok(peer.after_hang_up()?)).await?;
+                    let exit_code = run_blocking(move || Ok(peer.after_hang_up()?)).await?;
                     self.ended = true;
                     return Ok(Some(Output::Ended(exit_code)));
                 }
@@ -99,7 +99,7 @@ impl AsyncSession {
 
 /// Reads what is available; returns the byte count. Separate from [`AsyncSession::next`] to keep the buffer out of its
 /// future.
-fn read(socket: &UnixStream, decoder: &mut OutputDecoder) -> io::Result<usize> {
+fn read_available(socket: &UnixStream, decoder: &mut OutputDecoder) -> io::Result<usize> {
     let mut buffer = [0; READ_SIZE];
     let count = socket.try_read(&mut buffer)?;
     decoder.push(&buffer[..count]);
@@ -112,7 +112,7 @@ impl SessionInput {
     /// # Errors
     /// The program has ended.
     pub async fn send(&self, input: Input<'_>) -> Result<()> {
-        self.flush(WAITING_MAX).await?;
+        self.flush(PENDING_INPUT_MAX).await?;
         input.encode(&mut self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner));
         self.flush(0).await
     }
@@ -123,7 +123,7 @@ impl SessionInput {
     /// It is no signal, or the program cannot be reached.
     pub async fn signal(&self, number: i32) -> Result<()> {
         let peer = self.shared.peer.clone();
-        aside(move || Ok(peer.signal(number)?)).await
+        run_blocking(move || Ok(peer.signal(number)?)).await
     }
 
     /// Writes until no more than `left` bytes wait.
@@ -144,16 +144,16 @@ impl SessionInput {
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     let writable = self.shared.socket.writable().await;
-                    writable.map_err(|error| failed("write to a session", error))?;
+                    writable.map_err(|error| system_error("write to a session", error))?;
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(failed("write to a session", error)),
+                Err(error) => return Err(system_error("write to a session", error)),
             }
         }
     }
 }
 
-fn failed(call: &'static str, source: io::Error) -> Error {
+fn system_error(call: &'static str, source: io::Error) -> Error {
     skep_runtime::Error::System { call, source }.into()
 }
 

@@ -98,7 +98,7 @@ async fn a_session_that_ended_without_a_word_is_hung_up_on() {
     let (near, far) = std::os::unix::net::UnixStream::pair().unwrap();
     far.shutdown(std::net::Shutdown::Write).unwrap();
     far.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-    let session = Session::elsewhere(near, Arc::new(Far(far)), false, false).unwrap();
+    let session = Session::remote(near, Arc::new(Far(far)), false, false).unwrap();
     assert_eq!(AsyncSession::new(session).unwrap().next().await.unwrap(), Some(Output::Ended(9)));
 }
 

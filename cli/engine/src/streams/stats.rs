@@ -6,7 +6,7 @@ use futures::{Stream, stream};
 use skep_runtime::{Runtime, StatsSample};
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::blocking::look;
+use crate::blocking::blocking_read;
 use crate::error::Result;
 
 /// One sample now, and one after every `period`; an error, and nothing after it, once the container is removed.
@@ -18,7 +18,7 @@ pub fn stats(runtime: Runtime, id: String, period: Duration) -> impl Stream<Item
         ticks.tick().await;
         let sample = {
             let (runtime, id) = (runtime.clone(), id.clone());
-            look(move || Ok(runtime.stats(&id)?)).await?
+            blocking_read(move || Ok(runtime.stats(&id)?)).await?
         };
         Ok(Some((sample, (ticks, runtime, id))))
     })

@@ -2,9 +2,9 @@
 
 use skep_runtime::{Ahead, Output, Runtime};
 
-use super::early_attach::session;
+use super::early_attach::await_session;
 use crate::ErrorKind;
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
@@ -43,13 +43,13 @@ pub async fn wait(
     container: String,
     until: WaitCondition,
 ) -> Result<impl Future<Output = Result<i32>> + Send + use<>> {
-    let mut seen = match see(&runtime, container.clone(), until).await {
+    let mut seen = match observe(&runtime, container.clone(), until).await {
         // The container was removed on exit: clients call wait only after reading its last output.
         Err(error) if error.kind() == ErrorKind::NotFound && until != WaitCondition::NextExit => {
             let (journal, id) = (runtime.journal(), container);
-            aside(move || {
+            run_blocking(move || {
                 let exit_code = journal.late_exit_code(&id).ok_or(error)?;
-                Ok(Seen { id, exit_code, ahead: None })
+                Ok(WaitState { id, exit_code, ahead: None })
             })
             .await?
         }
@@ -58,22 +58,22 @@ pub async fn wait(
     Ok(async move {
         loop {
             let exit_code = match seen.ahead.take() {
-                Some(ahead) => ended(&runtime, &seen, ahead).await?,
+                Some(ahead) => await_exit_code(&runtime, &seen, ahead).await?,
                 None => seen.exit_code,
             };
             if until != WaitCondition::Removed {
                 return Ok(exit_code);
             }
-            seen = match see(&runtime, seen.id, until).await {
+            seen = match observe(&runtime, seen.id, until).await {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(exit_code),
-                seen => Seen { exit_code, ..seen? },
+                seen => WaitState { exit_code, ..seen? },
             };
         }
     })
 }
 
 /// The observed state of a container.
-struct Seen {
+struct WaitState {
     id: String,
     /// The exit code of its last run.
     exit_code: i32,
@@ -81,28 +81,28 @@ struct Seen {
     ahead: Option<Ahead>,
 }
 
-async fn see(runtime: &Runtime, container: String, until: WaitCondition) -> Result<Seen> {
+async fn observe(runtime: &Runtime, container: String, until: WaitCondition) -> Result<WaitState> {
     let runtime = runtime.clone();
-    aside(move || look(&runtime, &container, until)).await
+    run_blocking(move || observe_blocking(&runtime, &container, until)).await
 }
 
-fn look(runtime: &Runtime, container: &str, until: WaitCondition) -> Result<Seen> {
+fn observe_blocking(runtime: &Runtime, container: &str, until: WaitCondition) -> Result<WaitState> {
     let (record, state) = runtime.record(container)?;
-    let over = |exit_code| Seen { id: record.id.clone(), exit_code, ahead: None };
+    let over = |exit_code| WaitState { id: record.id.clone(), exit_code, ahead: None };
     if until == WaitCondition::NotRunning && !state.status.is_active() {
         return Ok(over(state.exit_code));
     }
-    match runtime.end_ahead(&record.id) {
+    match runtime.wait_for_next_exit(&record.id) {
         // It has ended since.
         Ok(Ahead::Awaited(_)) if until == WaitCondition::NotRunning => Ok(over(runtime.wait(&record.id)?)),
         Err(skep_runtime::Error::NotRunning(_)) => Ok(over(runtime.wait(&record.id)?)),
-        ahead => Ok(Seen { ahead: Some(ahead?), ..over(state.exit_code) }),
+        ahead => Ok(WaitState { ahead: Some(ahead?), ..over(state.exit_code) }),
     }
 }
 
 /// Waits for the run that `ahead` refers to; returns its exit code.
-async fn ended(runtime: &Runtime, seen: &Seen, ahead: Ahead) -> Result<i32> {
-    let mut session = session(ahead).await?;
+async fn await_exit_code(runtime: &Runtime, seen: &WaitState, ahead: Ahead) -> Result<i32> {
+    let mut session = await_session(ahead).await?;
     loop {
         match session.next().await {
             Ok(Some(Output::Ended(exit_code))) => return Ok(exit_code),
@@ -110,7 +110,7 @@ async fn ended(runtime: &Runtime, seen: &Seen, ahead: Ahead) -> Result<i32> {
             // It never ran: it could not be started, or was removed.
             Ok(None) | Err(Error::Runtime(skep_runtime::Error::Refused(_))) => {
                 let (runtime, id) = (runtime.clone(), seen.id.clone());
-                let found = aside(move || Ok(runtime.record(&id)?.1.exit_code)).await;
+                let found = run_blocking(move || Ok(runtime.record(&id)?.1.exit_code)).await;
                 return Ok(found.unwrap_or(seen.exit_code));
             }
             Err(error) => return Err(error),

@@ -39,7 +39,7 @@ pub fn interfaces() -> Result<Vec<InterfaceAddress>> {
 
 /// `HOST:PORT` from an address or interface with or without a port.
 pub fn with_port(text: &str, port: u16, known: &[InterfaceAddress]) -> Result<SocketAddr> {
-    let (host, port) = split(text, port)?;
+    let (host, port) = split_host_port(text, port)?;
     Ok(SocketAddr::new(resolve(&host, known)?, port))
 }
 
@@ -50,7 +50,7 @@ pub fn resolved(text: &str, known: &[InterfaceAddress]) -> Result<String> {
 }
 
 /// The host and the port of `HOST[:PORT]`.
-pub(super) fn split(text: &str, port: u16) -> Result<(String, u16)> {
+pub(super) fn split_host_port(text: &str, port: u16) -> Result<(String, u16)> {
     match text.rsplit_once(':') {
         Some((host, text_port)) if !host.contains(':') || host.ends_with(']') => {
             let port = text_port
@@ -91,8 +91,10 @@ pub fn advertise(asked: Option<&str>, listen: SocketAddr, known: &[InterfaceAddr
     if !listen.ip().is_unspecified() {
         return Ok(listen);
     }
-    let mut outward: Vec<&InterfaceAddress> =
-        known.iter().filter(|found| !found.address.is_loopback() && !is_ours(&found.interface)).collect();
+    let mut outward: Vec<&InterfaceAddress> = known
+        .iter()
+        .filter(|found| !found.address.is_loopback() && !is_container_interface(&found.interface))
+        .collect();
     // As docker: VPNs and the bridges of virtual machines count only where no device has an address.
     let is_preferred = |found: &&InterfaceAddress| found.is_device && !found.address.is_link_local();
     if outward.iter().any(is_preferred) {
@@ -117,7 +119,7 @@ pub fn advertise(asked: Option<&str>, listen: SocketAddr, known: &[InterfaceAddr
 }
 
 /// Bridges and veths that container engines make are never the way to other machines.
-fn is_ours(interface: &str) -> bool {
+fn is_container_interface(interface: &str) -> bool {
     ["skep", "skv", "docker", "br-", "veth", "cni", "podman"].iter().any(|prefix| interface.starts_with(prefix))
 }
 

@@ -1,6 +1,6 @@
 //! `swarm init`, `join` and `leave`. Starts an agent if none is running.
 
-use crate::convert::enum_names::availability;
+use crate::convert::enum_names::parse_availability;
 use std::net::{IpAddr, SocketAddr};
 
 use skep_cluster::api::{Annotations, ClusterSpec, InitRequest, JoinRequest, LeaveRequest, NodeAvailability, NodeRole};
@@ -11,18 +11,18 @@ use super::start::{Agent, AgentProgram};
 use super::{PlacementStrategy, SwarmChange, root, settings};
 use crate::ErrorKind;
 use crate::client::Role;
-use crate::docker::{refuse_all, swarm as docker};
+use crate::docker::{reject_unknown_fields, swarm as docker};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
-const ALREADY: &str = "This node is already part of a swarm. Use \"skep swarm leave\" to leave this swarm and join \
+const ALREADY_IN_SWARM: &str = "This node is already part of a swarm. Use \"skep swarm leave\" to leave this swarm and join \
                        another one.";
 
 /// What docker's client asks for when its user has named no address.
 const LISTEN_DEFAULT: &str = "0.0.0.0:2377";
 
 /// Life of a node's certificate where the request names none, nanoseconds: 90 days.
-const CERTIFICATE_NS: i64 = 7_776_000_000_000_000;
+const CERTIFICATE_EXPIRY_DEFAULT_NS: i64 = 7_776_000_000_000_000;
 
 /// The default heartbeat period, in nanoseconds.
 const HEARTBEAT_NS: i64 = 5_000_000_000;
@@ -50,9 +50,9 @@ pub(super) struct Addresses {
     pub(super) data_path: String,
 }
 
-/// As [`availability`]; the default is `active`.
-fn availability_at_first(text: &str) -> Result<NodeAvailability> {
-    given(text).map_or(Ok(NodeAvailability::Active), availability)
+/// As [`parse_availability`]; the default is `active`.
+fn initial_availability(text: &str) -> Result<NodeAvailability> {
+    non_empty(text).map_or(Ok(NodeAvailability::Active), parse_availability)
 }
 
 impl Engine {
@@ -62,20 +62,20 @@ impl Engine {
     /// # Errors
     /// [`ErrorKind::BadArgument`], [`ErrorKind::Conflict`] if this node is in a swarm, and what the agent says.
     pub async fn swarm_init(&self, request: &docker::InitRequest, program: &AgentProgram) -> Result<Founded> {
-        refuse_all(&request.other)?;
-        let availability = availability_at_first(&request.availability)?;
+        reject_unknown_fields(&request.other)?;
+        let availability = initial_availability(&request.availability)?;
         self.require_root()?;
         if self.is_in_swarm() && !request.force_new_cluster {
-            return Err(Error::conflict(ALREADY));
+            return Err(Error::conflict(ALREADY_IN_SWARM));
         }
         let port = request.data_path_port;
         if port != 0 && !(1024..=49151).contains(&port) {
             return Err(Error::bad_argument(format!("data path port number {port} is not in the range 1024-49151")));
         }
-        settings::check(&request.spec)?;
+        settings::validate_swarm_spec(&request.spec)?;
         // The first root is new, whichever number asks for that.
         let ca_config = &request.spec.ca_config;
-        if settings::next_root(ca_config, ca_config.force_rotate.unwrap_or_default()).is_some() {
+        if settings::requested_root_rotation(ca_config, ca_config.force_rotate.unwrap_or_default()).is_some() {
             let words = "a swarm begins with a root certificate of its own: put yours in its place afterwards, with \
                          \"swarm ca --rotate\"";
             return Err(Error::new(ErrorKind::NotSupported, words));
@@ -85,17 +85,17 @@ impl Engine {
         let [listen_addr, advertise_addr, data_path_addr] = match self.is_in_swarm() {
             true => changed_addresses(request, &interfaces)?,
             false => {
-                let (advertise, data_path) = (given(&request.advertise_addr), given(&request.data_path_addr));
-                let at = own_addresses(&request.listen_addr, advertise, data_path, &interfaces)?;
+                let (advertise, data_path) = (non_empty(&request.advertise_addr), non_empty(&request.data_path_addr));
+                let at = resolve_node_addresses(&request.listen_addr, advertise, data_path, &interfaces)?;
                 [at.listen.to_string(), at.advertise.to_string(), at.data_path]
             }
         };
         self.advertise(&request.advertised)?;
-        let external_cas = root::authorities(ca_config.external_cas.as_deref().unwrap_or_default(), None)?;
+        let external_cas = root::to_proto_external_cas(ca_config.external_cas.as_deref().unwrap_or_default(), None)?;
         let autolock = request.auto_lock_managers || request.spec.encryption_config.auto_lock_managers;
-        let log_driver = settings::log_driver(request.spec.task_defaults.log_driver.as_ref())?;
+        let log_driver = settings::parse_default_log_driver(request.spec.task_defaults.log_driver.as_ref())?;
         let mut spec = ClusterSpec { autolock, external_cas, log_driver, ..cluster_spec(&request.spec) };
-        if let Some(strategy) = settings::strategy(&request.spec.orchestration)? {
+        if let Some(strategy) = settings::parse_strategy(&request.spec.orchestration)? {
             spec.set_placement_strategy(strategy);
         }
         let request = InitRequest {
@@ -110,7 +110,7 @@ impl Engine {
             force_new_cluster: request.force_new_cluster,
             restore: None,
         };
-        let founded = self.found(request, program).await?;
+        let founded = self.init_swarm_via_agent(request, program).await?;
         if let Some(change) = change.filter(|change| *change != SwarmChange::default()) {
             let swarm = self.swarm().await?;
             // A new leader may be writing to the swarm's object itself.
@@ -145,11 +145,11 @@ impl Engine {
     /// # Errors
     /// [`ErrorKind::BadArgument`], [`ErrorKind::Conflict`] if this node is in a swarm, and what the agent says.
     pub async fn swarm_join(&self, request: &docker::JoinRequest, program: &AgentProgram) -> Result<Role> {
-        refuse_all(&request.other)?;
-        let availability = availability_at_first(&request.availability)?;
+        reject_unknown_fields(&request.other)?;
+        let availability = initial_availability(&request.availability)?;
         self.require_root()?;
         if self.is_in_swarm() {
-            return Err(Error::conflict(ALREADY));
+            return Err(Error::conflict(ALREADY_IN_SWARM));
         }
         if request.join_token.is_empty() {
             return Err(Error::bad_argument("a join token is required: --token"));
@@ -160,8 +160,8 @@ impl Engine {
         let managers = find_managers(request.remote_addrs.as_deref().unwrap_or_default()).await?;
         let at = addresses_to_join(
             &request.listen_addr,
-            given(&request.advertise_addr),
-            given(&request.data_path_addr),
+            non_empty(&request.advertise_addr),
+            non_empty(&request.data_path_addr),
             // VXLAN between the nodes is IPv4.
             managers.iter().filter(|manager| manager.is_ipv4()).find_map(|manager| address_towards(*manager).ok()),
             &addresses::interfaces()?,
@@ -175,14 +175,14 @@ impl Engine {
             remote_addrs: managers.iter().map(SocketAddr::to_string).collect(),
             availability: availability.into(),
         };
-        let agent = Agent::get(self, program).await?;
+        let agent = Agent::connect_or_spawn(self, program).await?;
         match agent.client.join(request).await {
             Ok(answer) => Ok(match answer.role() {
                 NodeRole::Worker => Role::Worker,
                 NodeRole::Manager => Role::Manager,
             }),
             Err(error) => {
-                agent.give_up(self).await;
+                agent.stop_if_unused(self).await;
                 Err(error.into())
             }
         }
@@ -198,14 +198,14 @@ impl Engine {
             return Err(Error::new(ErrorKind::NotInSwarm, "This node is not part of a swarm"));
         }
         // Also with an agent that does not run: leaving has to be possible then.
-        let agent = Agent::get(self, program).await?;
+        let agent = Agent::connect_or_spawn(self, program).await?;
         let left = agent.client.leave(LeaveRequest { force }).await?;
         Ok(Some(left.warning).filter(|warning| !warning.is_empty()))
     }
 }
 
 /// What the user has said, if anything.
-pub(super) fn given(text: &str) -> Option<&str> {
+pub(super) fn non_empty(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)
 }
 
@@ -235,7 +235,7 @@ fn cluster_spec(spec: &docker::SwarmSpec) -> ClusterSpec {
         snapshot_interval: spec.raft.snapshot_interval.unwrap_or_default(),
         max_snapshots: spec.raft.keep_old_snapshots.unwrap_or_default(),
         dispatcher_heartbeat_ns: spec.dispatcher.heartbeat_period.unwrap_or(HEARTBEAT_NS),
-        node_cert_expiry_ns: spec.ca_config.node_cert_expiry.unwrap_or(CERTIFICATE_NS),
+        node_cert_expiry_ns: spec.ca_config.node_cert_expiry.unwrap_or(CERTIFICATE_EXPIRY_DEFAULT_NS),
         force_rotate: spec.ca_config.force_rotate.unwrap_or_default(),
         autolock: spec.encryption_config.auto_lock_managers,
         ..ClusterSpec::default()
@@ -243,7 +243,7 @@ fn cluster_spec(spec: &docker::SwarmSpec) -> ClusterSpec {
 }
 
 /// Completed from each other and from the interfaces in `known`.
-pub(super) fn own_addresses(
+pub(super) fn resolve_node_addresses(
     listen: &str,
     advertise: Option<&str>,
     data_path: Option<&str>,
@@ -265,7 +265,7 @@ fn changed_addresses(request: &docker::InitRequest, known: &[InterfaceAddress]) 
         "" => Ok(String::new()),
         asked => addresses::resolved(asked, known),
     };
-    let listen = given(&request.listen_addr).filter(|listen| *listen != LISTEN_DEFAULT).unwrap_or_default();
+    let listen = non_empty(&request.listen_addr).filter(|listen| *listen != LISTEN_DEFAULT).unwrap_or_default();
     Ok([resolved(listen)?, resolved(&request.advertise_addr)?, resolved(&request.data_path_addr)?])
 }
 
@@ -279,14 +279,14 @@ fn addresses_to_join(
 ) -> Result<Addresses> {
     let listens_everywhere = addresses::with_port(listen, addresses::PORT, known)?.ip().is_unspecified();
     let own = towards_manager.filter(|own| listens_everywhere && !own.is_loopback()).map(|own| own.to_string());
-    own_addresses(listen, advertise.or(own.as_deref()), data_path, known)
+    resolve_node_addresses(listen, advertise.or(own.as_deref()), data_path, known)
 }
 
 /// The addresses of managers that are named as `HOST[:PORT]`, those of IPv4 first. It is enough that one of them is found.
 async fn find_managers(named: &[String]) -> Result<Vec<SocketAddr>> {
     let (mut found, mut failure) = (Vec::new(), None);
     for text in named {
-        let (host, port) = addresses::split(text, addresses::PORT)?;
+        let (host, port) = addresses::split_host_port(text, addresses::PORT)?;
         let host = host.trim_matches(['[', ']']);
         match skep_image::addresses_of(host).await {
             Ok(all) => found.extend(all.into_iter().map(|address| SocketAddr::new(address, port))),
@@ -352,7 +352,7 @@ mod tests {
 
     #[test]
     fn availability_is_a_word() {
-        assert_eq!(availability("Drain").ok(), Some(NodeAvailability::Drain));
-        assert!(availability("maybe").is_err());
+        assert_eq!(parse_availability("Drain").ok(), Some(NodeAvailability::Drain));
+        assert!(parse_availability("maybe").is_err());
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use skep_cluster::api::{Cluster, GetUnlockKeyRequest, InfoRequest, LocalState, UnlockRequest};
 use tokio::time::Instant;
 
-use super::Renewed;
+use super::CredentialRotation;
 use super::start::{Agent, AgentProgram};
 use crate::ErrorKind;
 use crate::client::Swarm;
@@ -14,7 +14,7 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 
 /// The timeout for this node to re-encrypt its keys after an autolock change.
-const PATIENCE: Duration = Duration::from_secs(20);
+const REENCRYPT_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Engine {
     /// Refuses what [`Engine::unlock_swarm`] would refuse of any key. An agent is started where none runs.
@@ -26,7 +26,7 @@ impl Engine {
         if !self.is_in_swarm() {
             return Err(Error::new(ErrorKind::NotInSwarm, "This node is not part of a swarm"));
         }
-        let agent = Agent::get(self, program).await?;
+        let agent = Agent::connect_or_spawn(self, program).await?;
         match agent.client.info(InfoRequest {}).await?.state() {
             LocalState::Locked => Ok(()),
             LocalState::Inactive | LocalState::Pending | LocalState::Active | LocalState::Error => {
@@ -41,7 +41,7 @@ impl Engine {
     /// As [`Engine::require_locked_swarm`], and [`ErrorKind::BadArgument`] for another key.
     pub async fn unlock_swarm(&self, key: &str, program: &AgentProgram) -> Result<()> {
         self.require_locked_swarm(program).await?;
-        let agent = Agent::get(self, program).await?;
+        let agent = Agent::connect_or_spawn(self, program).await?;
         agent.client.unlock(UnlockRequest { unlock_key: key.to_owned() }).await?;
         Ok(())
     }
@@ -72,14 +72,14 @@ impl Swarm {
     pub async fn rotate_unlock_key(&self) -> Result<String> {
         let cluster = self.cluster().await?;
         let spec = cluster.spec.clone().unwrap_or_default();
-        let changed = self.update(&cluster, spec, Renewed::UnlockKey).await?;
-        self.follow_lock(&changed).await?;
+        let changed = self.update(&cluster, spec, CredentialRotation::UnlockKey).await?;
+        self.wait_for_key_reencryption(&changed).await?;
         self.unlock_key().await
     }
 
     /// Waits until this node's keys are encrypted as the swarm specifies, so that this holds if it is stopped next.
-    pub(super) async fn follow_lock(&self, wanted: &Cluster) -> Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+    pub(super) async fn wait_for_key_reencryption(&self, wanted: &Cluster) -> Result<()> {
+        let deadline = Instant::now() + REENCRYPT_TIMEOUT;
         while self.client().info(InfoRequest {}).await?.unlock_version < wanted.unlock_version {
             if Instant::now() > deadline {
                 let words = "the swarm is updated, but this node has not re-encrypted its keys yet: see the agent's \

@@ -6,14 +6,14 @@ use std::io::{self, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Error, chain_of};
 
 /// A longer log is truncated, and this many bytes of it are kept in a second file.
 const BYTES_MAX: u64 = 10 << 20;
 /// How often its length is looked at.
-const PERIOD: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Where it is.
 pub(super) fn path(engine: &Engine) -> PathBuf {
@@ -21,11 +21,11 @@ pub(super) fn path(engine: &Engine) -> PathBuf {
 }
 
 /// Rotates it, for as long as the agent is there.
-pub(super) async fn keep_short(log: PathBuf) {
+pub(super) async fn rotate_periodically(log: PathBuf) {
     loop {
-        tokio::time::sleep(PERIOD).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         let log = log.clone();
-        if let Err(error) = aside(move || rotate(&log, BYTES_MAX).map_err(Error::file("rotate", &log))).await {
+        if let Err(error) = run_blocking(move || rotate(&log, BYTES_MAX).map_err(Error::file("rotate", &log))).await {
             tracing::warn!(error = chain_of(&error), "earlier lines of the log may be lost");
         }
     }

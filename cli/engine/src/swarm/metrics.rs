@@ -25,23 +25,23 @@ use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use skep_cluster::executor::Duplex;
-use skep_cluster::metrics::Measures;
+use skep_cluster::metrics::AgentMetrics;
 use skep_cluster::node::Vitals;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::error::{Error, Result};
-use crate::executor::Pulled;
+use crate::executor::PullMetrics;
 use crate::host::hostname;
 use crate::{ErrorKind, VERSION};
 
 /// Concurrent connections; further ones wait.
-const CLIENTS: usize = 16;
+const CONNECTIONS_MAX: usize = 16;
 /// The timeout for a whole connection.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay after `accept` fails for lack of resources.
-const PAUSE: Duration = Duration::from_secs(1);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -112,9 +112,9 @@ pub(super) struct Metrics {
     /// How the node stands in its swarm.
     pub vitals: Vitals,
     /// What its agent has counted.
-    pub measures: Measures,
+    pub measures: AgentMetrics,
     /// The images that it has pulled.
-    pub pulled: Pulled,
+    pub pulled: PullMetrics,
 }
 
 /// Serves connections forever.
@@ -123,11 +123,11 @@ pub(super) async fn serve(listener: Listener, metrics: Metrics) {
     loop {
         // Cancel safe: both arms only wait.
         tokio::select! {
-            arrived = listener.accept(), if clients.len() < CLIENTS => match arrived {
-                Ok(stream) => _ = clients.spawn(timeout(PATIENCE, answer(stream, metrics.clone()))),
+            arrived = listener.accept(), if clients.len() < CONNECTIONS_MAX => match arrived {
+                Ok(stream) => _ = clients.spawn(timeout(CONNECTION_TIMEOUT, serve_connection(stream, metrics.clone()))),
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a metrics connection");
-                    sleep(PAUSE).await;
+                    sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
             Some(_) = clients.join_next() => {}
@@ -135,9 +135,9 @@ pub(super) async fn serve(listener: Listener, metrics: Metrics) {
     }
 }
 
-async fn answer(stream: Box<dyn Duplex>, metrics: Arc<Metrics>) {
+async fn serve_connection(stream: Box<dyn Duplex>, metrics: Arc<Metrics>) {
     let service = service_fn(move |request: Request<Incoming>| {
-        let page = metrics.page(request.method(), request.uri().path());
+        let page = metrics.respond(request.method(), request.uri().path());
         std::future::ready(Ok::<_, Infallible>(page))
     });
     let mut server = http1::Builder::new();
@@ -148,16 +148,16 @@ async fn answer(stream: Box<dyn Duplex>, metrics: Arc<Metrics>) {
 }
 
 impl Metrics {
-    fn page(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
+    fn respond(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
         let (status, kind, text) = match path {
             _ if ![Method::GET, Method::HEAD].contains(method) => {
                 (StatusCode::METHOD_NOT_ALLOWED, TEXT, "metrics can only be read\n".to_owned())
             }
-            "/metrics" => match self.text() {
+            "/metrics" => match self.encode_metrics() {
                 Ok(text) => (StatusCode::OK, OPENMETRICS, text),
                 Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("{error}\n")),
             },
-            "/health" => match self.vitals.hindrance() {
+            "/health" => match self.vitals.unready_reason() {
                 None => (StatusCode::OK, TEXT, "ready\n".to_owned()),
                 Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
             },
@@ -169,7 +169,7 @@ impl Metrics {
         response
     }
 
-    fn text(&self) -> Result<String, fmt::Error> {
+    fn encode_metrics(&self) -> Result<String, fmt::Error> {
         let node = (Cow::Borrowed("node"), Cow::Owned(hostname()));
         let mut registry = Registry::with_labels(std::iter::once(node));
         registry.register("skep_build", "The release that runs", Info::new([("version", VERSION)]));
@@ -190,16 +190,16 @@ mod tests {
     use super::*;
 
     fn metrics() -> Metrics {
-        Metrics { vitals: Vitals::default(), measures: Measures::scraped(), pulled: Pulled::default() }
+        Metrics { vitals: Vitals::default(), measures: AgentMetrics::scraped(), pulled: PullMetrics::default() }
     }
 
     #[test]
     fn health_is_what_the_node_can_do_and_not_that_somebody_answers() {
-        let page = |method: Method, path: &str| metrics().page(&method, path).status().as_u16();
+        let page = |method: Method, path: &str| metrics().respond(&method, path).status().as_u16();
         assert_eq!(page(Method::GET, "/health"), 503, "its agent does not run yet");
         assert_eq!([page(Method::GET, "/metrics"), page(Method::HEAD, "/metrics")], [200, 200]);
         assert_eq!([page(Method::POST, "/metrics"), page(Method::GET, "/")], [405, 404]);
-        let text = metrics().text().unwrap();
+        let text = metrics().encode_metrics().unwrap();
         assert!(text.contains("# TYPE skep_build info\n") && text.ends_with("# EOF\n"), "{text}");
     }
 

@@ -76,7 +76,7 @@ impl PlacementStrategy {
     /// The strategy of a word.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`] for a word that is none.
+    /// [`crate::ErrorKind::BadArgument`] for a word that is none.
     pub fn of_word(word: &str) -> Result<Self> {
         match word {
             "spread" => Ok(Self::Spread),
@@ -99,7 +99,7 @@ impl From<PlacementStrategy> for api::PlacementStrategy {
 
 /// The credential that an update rotates.
 #[derive(Debug, Clone, PartialEq)]
-enum Renewed {
+enum CredentialRotation {
     Nothing,
     WorkerToken,
     ManagerToken,
@@ -109,12 +109,16 @@ enum Renewed {
 
 /// What a new node needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HowToJoin {
+pub struct JoinInfo {
     /// The token of the role.
     pub token: String,
     /// `HOST:PORT` of a manager.
     pub address: String,
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `JoinInfo`")]
+pub type HowToJoin = JoinInfo;
 
 impl Swarm {
     /// This node's part in the swarm.
@@ -122,22 +126,22 @@ impl Swarm {
     /// # Errors
     /// The agent cannot be asked.
     pub async fn info(&self) -> Result<SwarmInfo> {
-        Ok(crate::info::of_agent(&self.client().info(InfoRequest {}).await?))
+        Ok(crate::info::to_docker_swarm_info(&self.client().info(InfoRequest {}).await?))
     }
 
     /// The swarm's networks.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAManager`].
+    /// [`crate::ErrorKind::NotAManager`].
     pub async fn networks(&self) -> Result<Vec<Network>> {
         let answer = self.client().list_networks(ListNetworksRequest {}).await?;
-        Ok(answer.networks.iter().map(crate::convert::network::listed).collect())
+        Ok(answer.networks.iter().map(crate::convert::network::from_swarm_network).collect())
     }
 
     /// Changes the swarm's specification; returns the unlock key if there is one only now.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`], [`ErrorKind::OutOfSequence`] if somebody else changed it meanwhile.
+    /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::OutOfSequence`] if somebody else changed it meanwhile.
     pub async fn change(&self, change: SwarmChange) -> Result<Option<String>> {
         let cluster = self.cluster().await?;
         let mut spec = cluster.spec.clone().unwrap_or_default();
@@ -151,37 +155,43 @@ impl Swarm {
             spec.set_placement_strategy(strategy.into());
         }
         if let Some(given) = &change.external_cas {
-            spec.external_cas = root::authorities(given, None)?;
+            spec.external_cas = root::to_proto_external_cas(given, None)?;
         }
         if let Some(driver) = &change.log_driver {
-            let driver = crate::services::log_driver_over(spec.log_driver.as_ref(), driver);
-            spec.log_driver = settings::log_driver(Some(&driver))?;
+            let driver = crate::services::merge_log_driver(spec.log_driver.as_ref(), driver);
+            spec.log_driver = settings::parse_default_log_driver(Some(&driver))?;
         }
         let was_locked = spec.autolock;
         spec.autolock = change.autolock.unwrap_or(was_locked);
         let is_locked = spec.autolock;
-        let changed = self.update(&cluster, spec, Renewed::Nothing).await?;
+        let changed = self.update(&cluster, spec, CredentialRotation::Nothing).await?;
         if was_locked == is_locked {
             return Ok(None);
         }
-        self.follow_lock(&changed).await?;
+        self.wait_for_key_reencryption(&changed).await?;
         if is_locked { self.unlock_key().await.map(Some) } else { Ok(None) }
     }
 
     /// What a new node needs; `rotate` makes the tokens given out so far worthless.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAManager`].
-    pub async fn how_to_join(&self, role: Role, rotate: bool) -> Result<HowToJoin> {
+    /// [`crate::ErrorKind::NotAManager`].
+    pub async fn join_info(&self, role: Role, rotate: bool) -> Result<JoinInfo> {
         let for_managers = role == Role::Manager;
         let mut cluster = self.cluster().await?;
         if rotate {
-            let renewed = if for_managers { Renewed::ManagerToken } else { Renewed::WorkerToken };
+            let renewed = if for_managers { CredentialRotation::ManagerToken } else { CredentialRotation::WorkerToken };
             cluster = self.update(&cluster, cluster.spec.clone().unwrap_or_default(), renewed).await?;
         }
         let tokens = cluster.root_ca.unwrap_or_default().join_tokens.unwrap_or_default();
         let token = if for_managers { tokens.manager } else { tokens.worker };
-        Ok(HowToJoin { token, address: self.own_address().await? })
+        Ok(JoinInfo { token, address: self.own_address().await? })
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `join_info`")]
+    pub async fn how_to_join(&self, role: Role, rotate: bool) -> Result<JoinInfo> {
+        self.join_info(role, rotate).await
     }
 
     /// `HOST:PORT` of this manager.
@@ -191,14 +201,14 @@ impl Swarm {
         Ok(own.map(|manager| manager.addr.clone()).unwrap_or_default())
     }
 
-    async fn update(&self, seen: &Cluster, spec: ClusterSpec, renewed: Renewed) -> Result<Cluster> {
+    async fn update(&self, seen: &Cluster, spec: ClusterSpec, renewed: CredentialRotation) -> Result<Cluster> {
         let request = UpdateClusterRequest {
             version: seen.meta.unwrap_or_default().version,
             spec: Some(spec),
-            rotate_worker_token: renewed == Renewed::WorkerToken,
-            rotate_manager_token: renewed == Renewed::ManagerToken,
-            rotate_unlock_key: renewed == Renewed::UnlockKey,
-            rotate_root: if let Renewed::Root(next) = renewed { Some(next) } else { None },
+            rotate_worker_token: renewed == CredentialRotation::WorkerToken,
+            rotate_manager_token: renewed == CredentialRotation::ManagerToken,
+            rotate_unlock_key: renewed == CredentialRotation::UnlockKey,
+            rotate_root: if let CredentialRotation::Root(next) = renewed { Some(next) } else { None },
         };
         Ok(self.client().update_cluster(request).await?.cluster.unwrap_or_default())
     }
@@ -208,9 +218,9 @@ impl SwarmChange {
     /// Validates the change without contacting the swarm.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`].
+    /// [`crate::ErrorKind::BadArgument`].
     pub fn check(&self) -> Result<()> {
-        settings::log_driver(self.log_driver.as_ref().filter(|driver| driver.name.is_some()))?;
+        settings::parse_default_log_driver(self.log_driver.as_ref().filter(|driver| driver.name.is_some()))?;
         check_certificate_expiry(self.node_cert_expiry_ns)
     }
 }

@@ -13,7 +13,7 @@ use skep_cluster::api::{
 };
 
 use crate::client::Swarm;
-use crate::convert::enum_names::Word;
+use crate::convert::enum_names::EnumName;
 use crate::error::{Error, Result};
 use crate::stacks::NAMESPACE;
 
@@ -183,30 +183,30 @@ impl From<WatchSwarmResponse> for Overview {
     fn from(told: WatchSwarmResponse) -> Self {
         Self {
             changes: told.changes,
-            nodes: told.nodes.iter().map(node).collect(),
-            services: told.services.iter().map(service).collect(),
-            tasks: told.tasks.iter().map(task).collect(),
-            networks: told.networks.iter().map(network).collect(),
+            nodes: told.nodes.iter().map(to_node_line).collect(),
+            services: told.services.iter().map(to_service_line).collect(),
+            tasks: told.tasks.iter().map(to_task_line).collect(),
+            networks: told.networks.iter().map(to_network_line).collect(),
             gone: told.gone_ids,
         }
     }
 }
 
 /// The first that says something.
-fn first<'a>(words: impl IntoIterator<Item = &'a String>) -> String {
+fn first_non_empty<'a>(words: impl IntoIterator<Item = &'a String>) -> String {
     words.into_iter().find(|words| !words.is_empty()).cloned().unwrap_or_default()
 }
 
-fn stack(labels: &BTreeMap<String, String>) -> String {
+fn stack_name(labels: &BTreeMap<String, String>) -> String {
     labels.get(NAMESPACE).cloned().unwrap_or_default()
 }
 
 /// Without the digest that it is pinned to.
-fn image(pinned: &str) -> String {
+fn strip_digest(pinned: &str) -> String {
     pinned.split('@').next().unwrap_or_default().to_owned()
 }
 
-fn node(node: &Node) -> NodeLine {
+fn to_node_line(node: &Node) -> NodeLine {
     let wanted = node.spec.clone().unwrap_or_default();
     let description = node.description.clone().unwrap_or_default();
     let resources = description.resources.unwrap_or_default();
@@ -219,7 +219,7 @@ fn node(node: &Node) -> NodeLine {
         state: status.state().word(),
         availability: wanted.availability().word(),
         leads: manager.leader,
-        trouble: first([&manager.trouble, &status.message]),
+        trouble: first_non_empty([&manager.trouble, &status.message]),
         address: status.addr,
         nano_cpus: resources.nano_cpus,
         memory_bytes: resources.memory_bytes,
@@ -228,21 +228,21 @@ fn node(node: &Node) -> NodeLine {
     }
 }
 
-fn service(service: &Service) -> ServiceLine {
+fn to_service_line(service: &Service) -> ServiceLine {
     let spec = service.spec.clone().unwrap_or_default();
     let update = service.update_status.clone().unwrap_or_default();
-    let (mode, replicas) = mode(service, &spec);
+    let (mode, replicas) = mode_and_replicas(service, &spec);
     let annotations = spec.annotations.unwrap_or_default();
     let task = spec.task.unwrap_or_default();
     ServiceLine {
         id: service.id.clone(),
-        stack: stack(&annotations.labels),
+        stack: stack_name(&annotations.labels),
         name: annotations.name,
         mode,
-        image: image(&task.container.unwrap_or_default().image),
+        image: strip_digest(&task.container.unwrap_or_default().image),
         replicas,
         autoscaled: spec.autoscale.is_some(),
-        ports: service.endpoint.iter().flat_map(|endpoint| &endpoint.ports).map(port).collect(),
+        ports: service.endpoint.iter().flat_map(|endpoint| &endpoint.ports).map(to_port_line).collect(),
         networks: task.networks.into_iter().map(|network| network.target).collect(),
         version: if update.since_version == 0 { service.spec_version } else { update.since_version },
         has_previous: service.previous_spec.is_some(),
@@ -253,7 +253,7 @@ fn service(service: &Service) -> ServiceLine {
 }
 
 /// In docker's word, and how many tasks there are to be.
-fn mode(service: &Service, spec: &ServiceSpec) -> (&'static str, Option<u64>) {
+fn mode_and_replicas(service: &Service, spec: &ServiceSpec) -> (&'static str, Option<u64>) {
     let called_for = service.autoscale.filter(|_| spec.autoscale.is_some()).map(|status| status.replicas);
     match (&spec.schedule, &spec.mode) {
         (Some(_), _) => ("cron", None),
@@ -265,7 +265,7 @@ fn mode(service: &Service, spec: &ServiceSpec) -> (&'static str, Option<u64>) {
     }
 }
 
-fn port(port: &PortConfig) -> PortLine {
+fn to_port_line(port: &PortConfig) -> PortLine {
     PortLine {
         published: port.published_port,
         target: port.target_port,
@@ -274,7 +274,7 @@ fn port(port: &PortConfig) -> PortLine {
     }
 }
 
-fn task(task: &Task) -> TaskLine {
+fn to_task_line(task: &Task) -> TaskLine {
     let status = task.status.clone().unwrap_or_default();
     let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
     let since_ns = if status.applied_at_ns == 0 { status.timestamp_ns } else { status.applied_at_ns };
@@ -286,24 +286,24 @@ fn task(task: &Task) -> TaskLine {
         state: status.state().word(),
         desired: task.desired_state().word(),
         since: since_ns / 1_000_000,
-        image: container.map(|container| image(&container.image)).unwrap_or_default(),
+        image: container.map(|container| strip_digest(&container.image)).unwrap_or_default(),
         version: task.spec_version,
         health: match status.container.unwrap_or_default().health() {
             ContainerHealth::Unknown => "",
             ContainerHealth::Healthy => "healthy",
             ContainerHealth::Unhealthy => "unhealthy",
         },
-        trouble: first([&status.err, &task.waits_for, &task.waits_out]),
+        trouble: first_non_empty([&status.err, &task.waits_for, &task.waits_out]),
     }
 }
 
-fn network(network: &Network) -> NetworkLine {
+fn to_network_line(network: &Network) -> NetworkLine {
     let spec = network.spec.clone().unwrap_or_default();
     let annotations = spec.annotations.unwrap_or_default();
     let subnets = network.ipam.iter().map(|pool| &pool.subnet).chain([&spec.ipv6_subnet]);
     NetworkLine {
         id: network.id.clone(),
-        stack: stack(&annotations.labels),
+        stack: stack_name(&annotations.labels),
         name: annotations.name,
         subnets: subnets.filter(|subnet| !subnet.is_empty()).cloned().collect(),
         driver: spec.driver,
@@ -338,14 +338,14 @@ mod tests {
             ..ServiceSpec::default()
         };
         let fixed = Service { id: "s".to_owned(), spec: Some(spec.clone()), ..Service::default() };
-        let told = service(&fixed);
+        let told = to_service_line(&fixed);
         assert_eq!((&*told.name, &*told.stack, &*told.image), ("shop_web", "shop", "nginx:1"));
         assert_eq!((told.mode, told.replicas, told.update, told.autoscaled), ("replicated", Some(3), "", false));
         // What is left of a load that it no longer follows counts for nothing.
         let called_for = Some(AutoscaleStatus { replicas: 7, ..AutoscaleStatus::default() });
-        assert_eq!(service(&Service { autoscale: called_for, ..fixed.clone() }).replicas, Some(3));
+        assert_eq!(to_service_line(&Service { autoscale: called_for, ..fixed.clone() }).replicas, Some(3));
         let spec = Some(ServiceSpec { autoscale: Some(Autoscale::default()), ..spec });
-        assert_eq!(service(&Service { spec, autoscale: called_for, ..fixed }).replicas, Some(7));
+        assert_eq!(to_service_line(&Service { spec, autoscale: called_for, ..fixed }).replicas, Some(7));
     }
 
     #[test]
@@ -355,13 +355,13 @@ mod tests {
         let mut waits = Task { waits_for: "db is to come first".to_owned(), spec: of_nginx(), ..Task::default() };
         waits.set_desired_state(TaskState::Running);
         waits.status = Some(status.clone());
-        let told = task(&waits);
+        let told = to_task_line(&waits);
         assert_eq!(
             (told.state, told.desired, told.since, &*told.trouble),
             ("pending", "running", 5, "db is to come first")
         );
         let err = "no suitable node".to_owned();
         let stuck = Task { status: Some(TaskStatus { err, ..status }), ..waits };
-        assert_eq!(task(&stuck).trouble, "no suitable node");
+        assert_eq!(to_task_line(&stuck).trouble, "no suitable node");
     }
 }

@@ -122,7 +122,7 @@ impl Engine {
         if !self.is_in_swarm() {
             return Err(Error::new(ErrorKind::NotInSwarm, "This node is not part of a swarm"));
         }
-        let agent = Agent::get(self, program).await?;
+        let agent = Agent::connect_or_spawn(self, program).await?;
         let mut managers = agent.client.quorum(QuorumRequest {}).await?.managers.into_iter().map(Manager::from);
         let own = managers.next();
         let own = own.ok_or_else(|| Error::new(ErrorKind::Internal, "the agent did not say who the managers are"))?;

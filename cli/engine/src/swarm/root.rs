@@ -9,7 +9,7 @@ use skep_cluster::api::{self, ExternalCaProtocol, ListNodesRequest, Node, NodeSt
 use skep_image::Digest;
 use tokio::time::Instant;
 
-use super::{Renewed, check_certificate_expiry};
+use super::{CredentialRotation, check_certificate_expiry};
 use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::docker::node::{self as docker, TlsInfo};
@@ -17,9 +17,9 @@ use crate::docker::swarm::ExternalCa;
 use crate::error::{Error, Result};
 
 /// How often the managers are asked how far a rotation is.
-const TICK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to retry while the managers do not respond, as during a leader election.
-const PATIENCE: Duration = Duration::from_secs(30);
+const MANAGER_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What is to take the root certificate's place; a certificate and its key are made where none are given.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub struct NextRoot {
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for an unknown protocol.
-pub(super) fn authorities(given: &[ExternalCa], root: Option<&str>) -> Result<Vec<api::ExternalCa>> {
+pub(super) fn to_proto_external_cas(given: &[ExternalCa], root: Option<&str>) -> Result<Vec<api::ExternalCa>> {
     let authority = |given: &ExternalCa| {
         if given.protocol != CFSSL {
             return Err(Error::bad_argument(format!("unrecognized external CA protocol {}", given.protocol)));
@@ -75,8 +75,8 @@ impl Rotation {
         self.roots == self.nodes && self.certificates == self.nodes
     }
 
-    fn of(root: &RootCa, nodes: &[Node]) -> Self {
-        let wanted = root.wanted();
+    fn from_nodes(root: &RootCa, nodes: &[Node]) -> Self {
+        let wanted = root.desired_node_authority();
         let has = |node: &&Node| node.authority.as_ref().is_some_and(|authority| authority.signer == wanted.signer);
         let follows = |node: &&Node| node.authority.as_ref() == Some(&wanted);
         let is_ready = |node: &&Node| node.status.as_ref().is_some_and(|status| status.state() == NodeState::Ready);
@@ -91,7 +91,7 @@ impl Rotation {
             certificates: nodes().filter(has).count(),
             // While both are trusted, none has dropped the former one.
             roots: if root.next().is_some() { 0 } else { nodes().filter(follows).count() },
-            missing: missing.map(name).collect(),
+            missing: missing.map(display_name).collect(),
         }
     }
 }
@@ -106,7 +106,7 @@ fn is_away(node: &Node) -> bool {
 }
 
 /// The host name, or the id of a node that has never said one.
-fn name(node: &Node) -> String {
+fn display_name(node: &Node) -> String {
     let hostname = node.description.as_ref().map(|description| description.hostname.clone());
     hostname.filter(|name| !name.is_empty()).unwrap_or_else(|| node.id.clone())
 }
@@ -121,7 +121,7 @@ pub fn tls_status(node: &docker::Node, wanted: &TlsInfo) -> &'static str {
 }
 
 impl Swarm {
-    pub(crate) async fn root(&self) -> Result<RootCa> {
+    pub(crate) async fn root_ca(&self) -> Result<RootCa> {
         Ok(self.cluster().await?.root_ca.unwrap_or_default())
     }
 
@@ -130,8 +130,8 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotAManager`].
     pub async fn wanted_tls_info(&self) -> Result<TlsInfo> {
-        let root = self.root().await?;
-        Ok(tls_info(&root, &root.wanted()))
+        let root = self.root_ca().await?;
+        Ok(tls_info(&root, &root.desired_node_authority()))
     }
 
     /// The root certificate (PEM) that the join tokens speak of.
@@ -139,7 +139,7 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotAManager`].
     pub async fn root_certificate(&self) -> Result<String> {
-        let root = self.root().await?;
+        let root = self.root_ca().await?;
         String::from_utf8(root.cert_pem).map_err(|_| Error::new(ErrorKind::Internal, "No CA information available"))
     }
 
@@ -154,11 +154,11 @@ impl Swarm {
         let mut spec = cluster.spec.clone().unwrap_or_default();
         spec.node_cert_expiry_ns = next.node_cert_expiry_ns.unwrap_or(spec.node_cert_expiry_ns);
         if let Some(given) = &next.external_cas {
-            spec.external_cas = authorities(given, next.certificate.as_deref())?;
+            spec.external_cas = to_proto_external_cas(given, next.certificate.as_deref())?;
         }
         let pem = |given: &Option<String>| given.clone().unwrap_or_default().into_bytes();
         let asked = RotateRoot { cert_pem: pem(&next.certificate), key_pem: pem(&next.key) };
-        self.update(&cluster, spec, Renewed::Root(asked)).await?;
+        self.update(&cluster, spec, CredentialRotation::Root(asked)).await?;
         Ok(())
     }
 
@@ -172,29 +172,31 @@ impl Swarm {
                 if is_last {
                     return None;
                 }
-                tokio::time::sleep(TICK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
-            let rotation = swarm.rotation_patiently().await;
+            let rotation = swarm.rotation_with_retry().await;
             let is_last = rotation.as_ref().map_or(true, Rotation::is_done);
             Some((rotation, (swarm, Some(is_last))))
         })
         .boxed()
     }
 
-    async fn rotation_patiently(&self) -> Result<Rotation> {
-        let deadline = Instant::now() + PATIENCE;
+    async fn rotation_with_retry(&self) -> Result<Rotation> {
+        let deadline = Instant::now() + MANAGER_RETRY_TIMEOUT;
         loop {
             match self.rotation().await {
-                Err(error) if error.is_retryable() && Instant::now() < deadline => tokio::time::sleep(TICK).await,
+                Err(error) if error.is_retryable() && Instant::now() < deadline => {
+                    tokio::time::sleep(POLL_INTERVAL).await
+                }
                 told => return told,
             }
         }
     }
 
     async fn rotation(&self) -> Result<Rotation> {
-        let root = self.root().await?;
+        let root = self.root_ca().await?;
         let nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes;
-        Ok(Rotation::of(&root, &nodes))
+        Ok(Rotation::from_nodes(&root, &nodes))
     }
 }
 
@@ -220,12 +222,12 @@ mod tests {
             ..Node::default()
         };
         let nodes = [node("x", 2, "b", &["a", "b"]), node("y", 1, "a", &["a"]), node("z", 2, "a", &["a", "b"])];
-        let during = Rotation::of(&both, &nodes);
+        let during = Rotation::from_nodes(&both, &nodes);
         assert_eq!((during.certificates, during.roots, during.missing.as_slice()), (1, 0, &["y".to_owned()][..]));
-        assert_eq!(during.digest, Rotation::of(&root("b"), &[]).digest);
-        let after = Rotation::of(&root("b"), &[node("x", 2, "b", &["b"]), node("y", 2, "b", &["a", "b"])]);
+        assert_eq!(during.digest, Rotation::from_nodes(&root("b"), &[]).digest);
+        let after = Rotation::from_nodes(&root("b"), &[node("x", 2, "b", &["b"]), node("y", 2, "b", &["a", "b"])]);
         assert_eq!((after.certificates, after.roots, after.is_done()), (2, 1, false));
         let left_behind = [node("x", 2, "b", &["b"]), node("y", 1, "a", &["a"]), node("z", 0, "", &[])];
-        assert!(Rotation::of(&root("b"), &left_behind).is_done());
+        assert!(Rotation::from_nodes(&root("b"), &left_behind).is_done());
     }
 }

@@ -8,14 +8,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_cluster::env::Surroundings;
-use skep_cluster::metrics::Measures;
+use skep_cluster::env::AgentEnv;
+use skep_cluster::metrics::AgentMetrics;
 use skep_cluster::node::{self, NodeConfig, Vitals};
 use skep_cluster::timing::Timing;
 use skep_runtime::Runtime;
 
-use crate::advertised::Told;
-use crate::blocking::aside;
+use crate::advertised::AdvertisedState;
+use crate::blocking::run_blocking;
 use crate::containers::leases::janitor;
 use crate::docker::swarm::Advertised;
 use crate::engine::Engine;
@@ -27,15 +27,15 @@ use crate::swarm::log;
 use crate::swarm::metrics::{self, Metrics, MetricsAddress};
 
 /// How often to check whether a swarm network has arrived.
-const NETWORK_LOOK: Duration = Duration::from_secs(1);
+const NETWORK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often a node outside a swarm checks its firewall rules.
-const RULES_LOOK: Duration = Duration::from_secs(2);
+const RULES_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// One in this many checks covers all of its networks.
-const WHOLE_LOOK: u32 = 4;
+const FULL_CHECK_EVERY: u32 = 4;
 
 /// How the agent works.
-pub struct Serving {
+pub struct AgentOptions {
     /// Provides fresh registry options for each pull.
     pub registries: Registries,
     /// By how much the swarm's time limits are longer than usual; `None` or what is not a positive number: not at all.
@@ -51,6 +51,10 @@ pub struct Serving {
     /// Called once it answers commands.
     pub started: Box<dyn FnOnce() + Send>,
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `AgentOptions`")]
+pub type Serving = AgentOptions;
 
 /// Why the agent has stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,7 +73,7 @@ impl Engine {
     /// [`crate::ErrorKind::Forbidden`] for callers who are not root, [`crate::ErrorKind::Conflict`] where another agent
     /// runs, or somebody else has the address for metrics; this machine's containers cannot be read or watched, or the
     /// node's files not be used.
-    pub async fn serve_swarm(&self, serving: Serving) -> Result<()> {
+    pub async fn serve_swarm(&self, serving: AgentOptions) -> Result<()> {
         self.serve(serving, None).await
     }
 
@@ -77,21 +81,21 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Self::serve_swarm`].
-    pub async fn serve_swarm_from(&self, serving: Serving, binary: PathBuf) -> Result<AgentExit> {
+    pub async fn serve_swarm_from(&self, serving: AgentOptions, binary: PathBuf) -> Result<AgentExit> {
         let binary = Arc::new(AgentBinary::new(binary));
         self.serve(serving, Some(binary.clone())).await?;
         Ok(if binary.restart.is_cancelled() { AgentExit::Restart } else { AgentExit::Stopped })
     }
 
-    async fn serve(&self, serving: Serving, binary: Option<Arc<AgentBinary>>) -> Result<()> {
+    async fn serve(&self, serving: AgentOptions, binary: Option<Arc<AgentBinary>>) -> Result<()> {
         // Refused now rather than in the log.
-        Told::default().change(&serving.advertised)?;
+        AdvertisedState::default().apply_changes(&serving.advertised)?;
         let (scraped, measures) = match &serving.metrics {
-            Some(address) => (Some(address.listen().await?), Measures::scraped()),
-            None => (None, Measures::default()),
+            Some(address) => (Some(address.listen().await?), AgentMetrics::scraped()),
+            None => (None, AgentMetrics::default()),
         };
         let engine = self.clone();
-        let (runtime, executor) = aside(move || {
+        let (runtime, executor) = run_blocking(move || {
             let runtime = engine.runtime()?;
             for (container, error) in runtime.recover()? {
                 tracing::warn!(container, %error, "not started again after the reboot");
@@ -101,7 +105,7 @@ impl Engine {
             Ok((runtime, executor))
         })
         .await?;
-        let (pulled, stirred) = (executor.pulled(), executor.stirred());
+        let (pulled, stirred) = (executor.pull_metrics(), executor.container_change_notify());
         let stop = binary.as_ref().map(|binary| binary.restart.child_token()).unwrap_or_default();
         let executor = executor.with_upgrader(binary.map(|binary| binary as _));
         let config = NodeConfig {
@@ -111,7 +115,7 @@ impl Engine {
             idle_exit: serving.exit_when_idle,
             stays: serving.stays,
             timing: serving.time_scale.map_or_else(Timing::default, Timing::scaled),
-            surroundings: Surroundings { measures: measures.clone(), ..Surroundings::system() },
+            surroundings: AgentEnv { measures: measures.clone(), ..AgentEnv::system() },
             vitals: Vitals::default(),
         };
         let mut beside = tokio::task::JoinSet::new();
@@ -120,9 +124,9 @@ impl Engine {
             vitals.started().await;
             started();
         });
-        beside.spawn(log::keep_short(log::path(self)));
-        beside.spawn(start_waiting(runtime.clone()));
-        beside.spawn(keep_rules(self.clone()));
+        beside.spawn(log::rotate_periodically(log::path(self)));
+        beside.spawn(start_waiting_containers(runtime.clone()));
+        beside.spawn(repair_networks_periodically(self.clone()));
         beside.spawn(janitor(self.clone(), runtime, stirred));
         if let Some(listener) = scraped {
             beside.spawn(metrics::serve(listener, Metrics { vitals: config.vitals.clone(), measures, pulled }));
@@ -134,22 +138,22 @@ impl Engine {
 }
 
 /// Starts after a reboot the containers whose networks come from the swarm, as these come.
-async fn start_waiting(runtime: Runtime) {
+async fn start_waiting_containers(runtime: Runtime) {
     loop {
         let runtime = runtime.clone();
-        match aside(move || Ok(runtime.recover_waiting()?)).await {
+        match run_blocking(move || Ok(runtime.recover_waiting()?)).await {
             Ok(0) => return,
             Ok(_) => {}
             Err(error) => tracing::warn!(%error, "containers wait for networks of the swarm"),
         }
-        tokio::time::sleep(NETWORK_LOOK).await;
+        tokio::time::sleep(NETWORK_POLL_INTERVAL).await;
     }
 }
 
 /// Repairs container networks after outside changes while the node is not in a swarm. In a swarm, the executor does.
-async fn keep_rules(engine: Engine) {
-    for turn in (0..WHOLE_LOOK).cycle() {
-        tokio::time::sleep(RULES_LOOK).await;
+async fn repair_networks_periodically(engine: Engine) {
+    for turn in (0..FULL_CHECK_EVERY).cycle() {
+        tokio::time::sleep(RULES_POLL_INTERVAL).await;
         if engine.is_in_swarm() {
             continue;
         }
@@ -159,11 +163,11 @@ async fn keep_rules(engine: Engine) {
             let runtime = engine.runtime()?;
             if turn == 0 {
                 runtime.restore_namespaces();
-                runtime.net().look_after()?;
+                runtime.net().repair_if_damaged()?;
             }
             Ok(())
         };
-        if let Err(error) = aside(look).await {
+        if let Err(error) = run_blocking(look).await {
             tracing::debug!(%error, "cannot check the networks of containers");
         }
     }

@@ -11,7 +11,7 @@ use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::docker::info::SwarmInfo;
 use crate::docker::mount::Driver;
-use crate::docker::refuse_all;
+use crate::docker::reject_unknown_fields;
 use crate::docker::service::Version;
 use crate::docker::swarm::{self as docker};
 use crate::engine::Engine;
@@ -20,7 +20,7 @@ use crate::services;
 use crate::time::{rfc3339, timestamp};
 
 /// How long `info` waits for the swarm's settings.
-const PATIENCE: Duration = Duration::from_secs(2);
+const INFO_SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The only name that docker lets a swarm have.
 pub(super) const NAME: &str = "default";
@@ -48,7 +48,7 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotAManager`].
     pub async fn inspect(&self) -> Result<docker::Swarm> {
-        Ok(shape(self.cluster().await?))
+        Ok(to_docker_swarm(self.cluster().await?))
     }
 
     /// Replaces the swarm's settings, if they are still those that the caller has seen in `version`. Numbers that are left out
@@ -56,12 +56,12 @@ impl Swarm {
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`], [`ErrorKind::OutOfSequence`] for an older version.
-    pub async fn respecify(&self, version: u64, asked: &docker::SwarmSpec, rotations: Rotations) -> Result<()> {
-        check(asked)?;
+    pub async fn replace_spec(&self, version: u64, asked: &docker::SwarmSpec, rotations: Rotations) -> Result<()> {
+        validate_swarm_spec(asked)?;
         let present = self.cluster().await?.spec.unwrap_or_default();
-        let rotate_root = next_root(&asked.ca_config, present.force_rotate);
+        let rotate_root = requested_root_rotation(&asked.ca_config, present.force_rotate);
         let keeps_lock = present.autolock && rotations.unlock_key;
-        let mut spec = spec(present, asked)?;
+        let mut spec = merge_cluster_spec(present, asked)?;
         // docker-py rotates the key with an empty spec. A request for a new key never unlocks the swarm.
         spec.autolock |= keeps_lock;
         let request = UpdateClusterRequest {
@@ -73,18 +73,24 @@ impl Swarm {
             rotate_root,
         };
         let changed = self.client().update_cluster(request).await?.cluster.unwrap_or_default();
-        self.follow_lock(&changed).await
+        self.wait_for_key_reencryption(&changed).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `replace_spec`")]
+    pub async fn respecify(&self, version: u64, asked: &docker::SwarmSpec, rotations: Rotations) -> Result<()> {
+        self.replace_spec(version, asked, rotations).await
     }
 }
 
 impl Engine {
     /// Adds the swarm's settings to a manager's info. They need a leader, so the wait is short.
-    pub(crate) async fn add_settings(&self, info: &mut SwarmInfo) {
+    pub(crate) async fn add_swarm_settings(&self, info: &mut SwarmInfo) {
         if !info.control_available {
             return;
         }
         let asked = async { self.swarm().await?.inspect().await };
-        match tokio::time::timeout(PATIENCE, asked).await {
+        match tokio::time::timeout(INFO_SETTINGS_TIMEOUT, asked).await {
             Ok(Ok(swarm)) => info.cluster = Some(swarm.into()),
             Ok(Err(error)) => tracing::debug!(%error, "the swarm's settings are left out"),
             Err(_) => tracing::debug!("the swarm's settings are left out: no manager leads"),
@@ -96,14 +102,14 @@ impl Engine {
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
-pub(super) fn check(asked: &docker::SwarmSpec) -> Result<()> {
-    refuse_all(&asked.other)?;
+pub(super) fn validate_swarm_spec(asked: &docker::SwarmSpec) -> Result<()> {
+    reject_unknown_fields(&asked.other)?;
     if !["", NAME].contains(&asked.name.as_deref().unwrap_or_default()) {
         return Err(Error::bad_argument(format!("swarm spec must be named {NAME:?}")));
     }
     check_certificate_expiry(asked.ca_config.node_cert_expiry)?;
-    log_driver(asked.task_defaults.log_driver.as_ref())?;
-    strategy(&asked.orchestration)?;
+    parse_default_log_driver(asked.task_defaults.log_driver.as_ref())?;
+    parse_strategy(&asked.orchestration)?;
     let fixed = [
         ("LogEntriesForSlowFollowers", asked.raft.log_entries_for_slow_followers.unwrap_or_default(), SLOW_FOLLOWERS),
         ("ElectionTick", asked.raft.election_tick.into(), ELECTION_TICK.into()),
@@ -122,14 +128,17 @@ pub(super) fn check(asked: &docker::SwarmSpec) -> Result<()> {
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for what no node could do.
-pub(super) fn log_driver(asked: Option<&Driver>) -> Result<Option<LogDriver>> {
+pub(super) fn parse_default_log_driver(asked: Option<&Driver>) -> Result<Option<LogDriver>> {
     let is_said = |driver: &&Driver| {
         driver.name.as_ref().is_some_and(|name| !name.is_empty())
             || driver.options.as_ref().is_some_and(|options| !options.is_empty())
     };
-    let Some(driver) = asked.filter(is_said).map(services::log_driver) else { return Ok(None) };
+    let Some(driver) = asked.filter(is_said).map(services::to_proto_log_driver) else { return Ok(None) };
     let task = TaskSpec { log_driver: Some(driver.clone()), ..TaskSpec::default() };
-    crate::convert::validate_task::check(&ServiceSpec { task: Some(task), ..ServiceSpec::default() })?;
+    crate::convert::validate_task::validate_container_spec(&ServiceSpec {
+        task: Some(task),
+        ..ServiceSpec::default()
+    })?;
     Ok(Some(driver))
 }
 
@@ -137,11 +146,11 @@ pub(super) fn log_driver(asked: Option<&Driver>) -> Result<Option<LogDriver>> {
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for a word that is none.
-pub(super) fn strategy(asked: &docker::Orchestration) -> Result<Option<api::PlacementStrategy>> {
+pub(super) fn parse_strategy(asked: &docker::Orchestration) -> Result<Option<api::PlacementStrategy>> {
     asked.placement_strategy.as_deref().map(|word| PlacementStrategy::of_word(word).map(Into::into)).transpose()
 }
 
-fn spec(present: ClusterSpec, asked: &docker::SwarmSpec) -> Result<ClusterSpec> {
+fn merge_cluster_spec(present: ClusterSpec, asked: &docker::SwarmSpec) -> Result<ClusterSpec> {
     let docker::SwarmSpec { orchestration, raft, dispatcher, ca_config, .. } = asked;
     let mut spec = ClusterSpec {
         task_history_limit: orchestration.task_history_retention_limit.or(present.task_history_limit),
@@ -151,14 +160,14 @@ fn spec(present: ClusterSpec, asked: &docker::SwarmSpec) -> Result<ClusterSpec> 
         node_cert_expiry_ns: ca_config.node_cert_expiry.unwrap_or(present.node_cert_expiry_ns),
         force_rotate: ca_config.force_rotate.filter(|number| *number != 0).unwrap_or(present.force_rotate),
         autolock: asked.encryption_config.auto_lock_managers,
-        external_cas: root::authorities(
+        external_cas: root::to_proto_external_cas(
             ca_config.external_cas.as_deref().unwrap_or_default(),
             ca_config.signing_ca_cert.as_deref(),
         )?,
-        log_driver: log_driver(asked.task_defaults.log_driver.as_ref())?,
+        log_driver: parse_default_log_driver(asked.task_defaults.log_driver.as_ref())?,
         ..present
     };
-    if let Some(strategy) = strategy(orchestration)? {
+    if let Some(strategy) = parse_strategy(orchestration)? {
         spec.set_placement_strategy(strategy);
     }
     spec.annotations.get_or_insert_default().labels = asked.labels.clone().unwrap_or_default();
@@ -166,14 +175,14 @@ fn spec(present: ClusterSpec, asked: &docker::SwarmSpec) -> Result<ClusterSpec> 
 }
 
 /// The requested root CA rotation, if any. A `ForceRotate` other than 0 and `last` requests one.
-pub(super) fn next_root(asked: &docker::CaConfig, last: u64) -> Option<RotateRoot> {
+pub(super) fn requested_root_rotation(asked: &docker::CaConfig, last: u64) -> Option<RotateRoot> {
     let pem = |given: &Option<String>| given.clone().unwrap_or_default().into_bytes();
     let next = RotateRoot { cert_pem: pem(&asked.signing_ca_cert), key_pem: pem(&asked.signing_ca_key) };
     let is_forced = asked.force_rotate.is_some_and(|number| number != 0 && number != last);
     (is_forced || next != RotateRoot::default()).then_some(next)
 }
 
-fn shape(cluster: Cluster) -> docker::Swarm {
+fn to_docker_swarm(cluster: Cluster) -> docker::Swarm {
     let meta = cluster.meta.unwrap_or_default();
     let root = cluster.root_ca.unwrap_or_default();
     let tokens = root.join_tokens.clone().unwrap_or_default();
@@ -182,8 +191,8 @@ fn shape(cluster: Cluster) -> docker::Swarm {
         version: Version { index: meta.version },
         created_at: rfc3339(timestamp(meta.created_at_ns)),
         updated_at: rfc3339(timestamp(meta.updated_at_ns)),
-        spec: told(cluster.spec.unwrap_or_default()),
-        tls_info: Some(crate::convert::ca::tls_info(&root, &root.wanted())),
+        spec: to_docker_swarm_spec(cluster.spec.unwrap_or_default()),
+        tls_info: Some(crate::convert::ca::tls_info(&root, &root.desired_node_authority())),
         root_rotation_in_progress: root.next().is_some(),
         default_addr_pool: Some(cluster.default_address_pool),
         subnet_size: cluster.subnet_size,
@@ -192,10 +201,10 @@ fn shape(cluster: Cluster) -> docker::Swarm {
     }
 }
 
-fn told(spec: ClusterSpec) -> docker::SwarmSpec {
+fn to_docker_swarm_spec(spec: ClusterSpec) -> docker::SwarmSpec {
     let is_packed = spec.placement_strategy() == api::PlacementStrategy::Binpack;
     let annotations = spec.annotations.unwrap_or_default();
-    let authorities: Vec<_> = spec.external_cas.iter().map(crate::convert::ca::told).collect();
+    let authorities: Vec<_> = spec.external_cas.iter().map(crate::convert::ca::to_docker_external_ca).collect();
     docker::SwarmSpec {
         name: Some(annotations.name),
         labels: Some(annotations.labels),
@@ -224,8 +233,6 @@ fn told(spec: ClusterSpec) -> docker::SwarmSpec {
         ..docker::SwarmSpec::default()
     }
 }
-
-/// What everybody may know of it.
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
@@ -256,17 +263,17 @@ mod tests {
 
     #[test]
     fn what_is_written_back_as_it_was_read_changes_nothing() {
-        let told = told(present());
-        check(&told).unwrap();
-        assert_eq!(spec(present(), &told).unwrap(), present());
-        assert_eq!(next_root(&told.ca_config, 0), None);
+        let told = to_docker_swarm_spec(present());
+        validate_swarm_spec(&told).unwrap();
+        assert_eq!(merge_cluster_spec(present(), &told).unwrap(), present());
+        assert_eq!(requested_root_rotation(&told.ca_config, 0), None);
     }
 
     #[test]
     fn a_swarm_is_told_as_docker_tells_it() {
         let recorded = include_str!("../../tests/fixtures/swarm-inspect.json");
         let recorded: Value = serde_json::from_str(recorded).unwrap();
-        let told = shape(Cluster { spec: Some(present()), ..Cluster::default() });
+        let told = to_docker_swarm(Cluster { spec: Some(present()), ..Cluster::default() });
         let told = serde_json::to_value(told).unwrap();
         for part in ["", "/Spec", "/Spec/Raft", "/Spec/CAConfig", "/JoinTokens"] {
             let keys = |swarm: &Value| {
@@ -280,7 +287,7 @@ mod tests {
     #[test]
     fn numbers_that_are_left_out_stay() {
         let asked = read(json!({"Labels": {"a": "b"}, "Orchestration": {"TaskHistoryRetentionLimit": 7}}));
-        let changed = spec(present(), &asked).unwrap();
+        let changed = merge_cluster_spec(present(), &asked).unwrap();
         assert_eq!((changed.task_history_limit, changed.snapshot_interval, changed.autolock), (Some(7), 10_000, false));
         assert_eq!(changed.placement_strategy(), PlacementStrategy::Binpack);
         assert_eq!(changed.annotations.unwrap().labels.len(), 1);
@@ -288,7 +295,7 @@ mod tests {
 
     #[test]
     fn another_root_is_wished_for_by_a_number_or_by_itself() {
-        let asked = |config: Value| next_root(&read(json!({ "CAConfig": config })).ca_config, 3);
+        let asked = |config: Value| requested_root_rotation(&read(json!({ "CAConfig": config })).ca_config, 3);
         assert_eq!(asked(json!({"ForceRotate": 3})), None);
         assert_eq!(asked(json!({"ForceRotate": 1})), Some(RotateRoot::default()));
         assert_eq!(asked(json!({"ForceRotate": 0})), None);
@@ -304,15 +311,15 @@ mod tests {
             (json!({"Orchestration": {"PlacementStrategy": "pile"}}), "invalid placement strategy \"pile\""),
             (json!({"CAConfig": {"NodeCertExpiry": 1}}), "minimum certificate expiry time"),
         ] {
-            let error = check(&read(asked)).unwrap_err().to_string();
+            let error = validate_swarm_spec(&read(asked)).unwrap_err().to_string();
             assert!(error.starts_with(words), "{error}");
         }
     }
 
     #[test]
     fn the_number_that_forced_a_rotation_is_told_and_stays() {
-        let forced = spec(present(), &read(json!({"CAConfig": {"ForceRotate": 3}}))).unwrap();
-        let later = spec(forced, &read(json!({"CAConfig": {"ForceRotate": 0}}))).unwrap();
-        assert_eq!(told(later).ca_config.force_rotate, Some(3));
+        let forced = merge_cluster_spec(present(), &read(json!({"CAConfig": {"ForceRotate": 3}}))).unwrap();
+        let later = merge_cluster_spec(forced, &read(json!({"CAConfig": {"ForceRotate": 0}}))).unwrap();
+        assert_eq!(to_docker_swarm_spec(later).ca_config.force_rotate, Some(3));
     }
 }

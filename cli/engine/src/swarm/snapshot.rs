@@ -11,7 +11,7 @@ use skep_cluster::{backup, node};
 use skep_common::files::{self, Durability, FileLock};
 
 use super::addresses;
-use super::join::{Founded, given, own_addresses};
+use super::join::{Founded, non_empty, resolve_node_addresses};
 use super::start::{Agent, AgentProgram};
 use crate::ErrorKind;
 use crate::client::Swarm;
@@ -21,7 +21,7 @@ use crate::error::{Error, Result};
 pub use skep_cluster::backup::Description;
 
 /// How long an agent may take to end.
-const PATIENCE: Duration = Duration::from_secs(10);
+const AGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The default path of the key that decrypts the snapshot at `path`.
 pub fn key_path(path: &Path) -> PathBuf {
@@ -47,11 +47,11 @@ pub struct Restore {
     pub data_path_addr: String,
 }
 
-fn read(path: &Path) -> Result<Vec<u8>> {
+fn read_file(path: &Path) -> Result<Vec<u8>> {
     std::fs::read(path).map_err(|error| Error::bad_argument(format!("cannot read {}: {error}", path.display())))
 }
 
-fn write(path: &Path, content: &[u8]) -> Result<()> {
+fn write_private_file(path: &Path, content: &[u8]) -> Result<()> {
     files::replace(path, content, 0o600, Durability::Durable)
         .map_err(|error| Error::new(ErrorKind::Internal, format!("{error}: {}", error.source)))
 }
@@ -61,13 +61,13 @@ fn write(path: &Path, content: &[u8]) -> Result<()> {
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] if it cannot be read, is damaged, or the key does not open it.
 pub fn describe(path: &Path, key: Option<&Path>) -> Result<Description> {
-    let key = key.map(read).transpose()?;
-    let described = backup::describe(&read(path)?, key.as_deref());
+    let key = key.map(read_file).transpose()?;
+    let described = backup::describe(&read_file(path)?, key.as_deref());
     described.map_err(|error| Error::new(error.kind(), format!("{}: {error}", path.display())))
 }
 
 /// The canonical path of a file, which need not exist yet.
-fn place_of(path: &Path) -> Option<std::path::PathBuf> {
+fn canonical_path(path: &Path) -> Option<std::path::PathBuf> {
     let path = std::path::absolute(path).ok()?;
     let to_be = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
     path.canonicalize().ok().or_else(to_be).or(Some(path.clone()))
@@ -80,11 +80,11 @@ impl Swarm {
     /// # Errors
     /// What the manager says, and if one of the files cannot be written: then a former state and its key are as they were.
     pub async fn save_snapshot(&self, path: &Path, key_path: &Path) -> Result<Description> {
-        if place_of(path) == place_of(key_path) {
+        if canonical_path(path) == canonical_path(key_path) {
             return Err(Error::bad_argument("the key needs a file of its own"));
         }
         let (key, is_new) = match key_path.exists() {
-            true => (read(key_path)?, false),
+            true => (read_file(key_path)?, false),
             false => (backup::new_key(), true),
         };
         if key.len() != backup::new_key().len() {
@@ -96,9 +96,9 @@ impl Swarm {
         let content = parts.concat();
         let description = backup::describe(&content, Some(&key))?;
         if is_new {
-            write(key_path, &key)?;
+            write_private_file(key_path, &key)?;
         }
-        write(path, &content)?;
+        write_private_file(path, &content)?;
         Ok(description)
     }
 }
@@ -113,10 +113,10 @@ impl Engine {
         self.require_root()?;
         // Validate the snapshot before leaving the current swarm.
         describe(&restore.file, Some(&restore.key))?;
-        let at = own_addresses(
+        let at = resolve_node_addresses(
             &restore.listen_addr,
-            given(&restore.advertise_addr),
-            given(&restore.data_path_addr),
+            non_empty(&restore.advertise_addr),
+            non_empty(&restore.data_path_addr),
             &addresses::interfaces()?,
         )?;
         // Its port may be the present agent's.
@@ -132,7 +132,7 @@ impl Engine {
                 ));
             }
             self.swarm_leave(true, program).await?;
-            self.agent_ended().await;
+            self.wait_for_agent_exit().await;
         }
         let path = std::path::absolute(&restore.file)
             .map_err(|error| Error::bad_argument(format!("cannot read {}: {error}", restore.file.display())))?;
@@ -141,10 +141,10 @@ impl Engine {
             advertise_addr: at.advertise.to_string(),
             data_path_addr: at.data_path,
             availability: NodeAvailability::Active.into(),
-            restore: Some(RestoreFrom { path: path.to_string_lossy().into_owned(), key: read(&restore.key)? }),
+            restore: Some(RestoreFrom { path: path.to_string_lossy().into_owned(), key: read_file(&restore.key)? }),
             ..InitRequest::default()
         };
-        let founded = self.found(request, program).await;
+        let founded = self.init_swarm_via_agent(request, program).await;
         founded.map_err(|error| match leaves {
             true => error.because(
                 "this node has left its swarm, but restoring the saved one failed: fix the cause and restore again",
@@ -155,17 +155,17 @@ impl Engine {
 
     /// Waits for an agent that has left its swarm to exit or become idle. Until it exits, it responds that it is
     /// stopping.
-    async fn agent_ended(&self) {
+    async fn wait_for_agent_exit(&self) {
         let lock = self.roots().root.join("swarm.lock");
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + AGENT_EXIT_TIMEOUT;
         let is_there = || matches!(FileLock::attempt(&lock), Ok(None));
-        while Instant::now() < deadline && is_there() && !self.has_free_agent().await {
+        while Instant::now() < deadline && is_there() && !self.has_idle_agent().await {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
     /// Whether an agent runs that is in no swarm, and takes part in the next one.
-    async fn has_free_agent(&self) -> bool {
+    async fn has_idle_agent(&self) -> bool {
         let Ok(client) = Client::connect(&node::socket_path(&self.roots().run_root)).await else { return false };
         // There is nothing to unlock: only the answer counts.
         let answer = client.unlock(UnlockRequest::default()).await;
@@ -173,10 +173,10 @@ impl Engine {
     }
 
     /// Asks the agent to create a swarm. If that fails, an agent that was started for it is stopped.
-    pub(super) async fn found(&self, request: InitRequest, program: &AgentProgram) -> Result<Founded> {
+    pub(super) async fn init_swarm_via_agent(&self, request: InitRequest, program: &AgentProgram) -> Result<Founded> {
         // A saved state brings its own.
         let may_be_locked = request.restore.is_some() || request.spec.as_ref().is_some_and(|spec| spec.autolock);
-        let agent = Agent::get(self, program).await?;
+        let agent = Agent::connect_or_spawn(self, program).await?;
         match agent.client.init(request).await {
             Ok(answer) => Ok(Founded {
                 node_id: answer.node_id,
@@ -185,7 +185,7 @@ impl Engine {
                 unlock_key: if may_be_locked { self.swarm().await?.own_unlock_key().await? } else { None },
             }),
             Err(error) => {
-                agent.give_up(self).await;
+                agent.stop_if_unused(self).await;
                 Err(error.into())
             }
         }

@@ -27,10 +27,10 @@ pub struct AgentProgram {
 }
 
 /// How long an agent may take until its socket answers.
-const PATIENCE: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time between SIGTERM and SIGKILL.
-const FAREWELL: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An agent that answers, and the process if it was started for this command.
 pub(super) struct Agent {
@@ -42,7 +42,7 @@ pub(super) struct Agent {
 
 impl Agent {
     /// The running agent, or a new one.
-    pub(super) async fn get(engine: &Engine, program: &AgentProgram) -> Result<Self> {
+    pub(super) async fn connect_or_spawn(engine: &Engine, program: &AgentProgram) -> Result<Self> {
         let socket = node::socket_path(&engine.roots().run_root);
         if let Ok(client) = Client::connect(&socket).await {
             return Ok(Self { client, started: None });
@@ -50,17 +50,19 @@ impl Agent {
         let log = super::log::path(engine);
         let said_before = std::fs::metadata(&log).map_or(0, |metadata| metadata.len());
         let mut child = spawn(engine, program, &log)?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + START_TIMEOUT;
         loop {
             if let Ok(client) = Client::connect(&socket).await {
                 return Ok(Self { client, started: Some(child) });
             }
-            if let Some(status) = child.try_wait().map_err(|failure| failed("cannot wait for the agent", &failure))? {
+            if let Some(status) =
+                child.try_wait().map_err(|failure| internal_error("cannot wait for the agent", &failure))?
+            {
                 let words = last_lines(&log, said_before);
                 return Err(unavailable(format!("the swarm agent ended at once ({status}): {words}")));
             }
             if Instant::now() > deadline {
-                end(&mut child).await;
+                terminate(&mut child).await;
                 let (socket, log) = (socket.display(), log.display());
                 return Err(unavailable(format!("the swarm agent does not answer at {socket}: see {log}")));
             }
@@ -70,18 +72,18 @@ impl Agent {
 
     /// The command failed: an agent that was started for it goes away again, unless it is in a swarm by now (a manager
     /// that took longer than the command waited goes on in the background).
-    pub(super) async fn give_up(mut self, engine: &Engine) {
+    pub(super) async fn stop_if_unused(mut self, engine: &Engine) {
         if let Some(child) = self.started.as_mut().filter(|_| !engine.is_in_swarm()) {
-            end(child).await;
+            terminate(child).await;
         }
     }
 }
 
-async fn end(child: &mut Child) {
+async fn terminate(child: &mut Child) {
     // None of one that has ended already.
     let Some(Ok(pid)) = child.id().map(i32::try_from) else { return };
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGTERM).ok();
-    if tokio::time::timeout(FAREWELL, child.wait()).await.is_err() {
+    if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
         child.kill().await.ok();
     }
 }
@@ -90,14 +92,14 @@ fn spawn(engine: &Engine, agent: &AgentProgram, log: &Path) -> Result<Child> {
     let roots = engine.roots();
     if let Some(directory) = log.parent() {
         std::fs::create_dir_all(directory)
-            .map_err(|failure| failed(&format!("cannot make {}", directory.display()), &failure))?;
+            .map_err(|failure| internal_error(&format!("cannot make {}", directory.display()), &failure))?;
     }
     // Capture the process's own output too, such as a panic message.
     let output = File::options()
         .create(true)
         .append(true)
         .open(log)
-        .map_err(|failure| failed(&format!("cannot open the agent's log {}", log.display()), &failure))?;
+        .map_err(|failure| internal_error(&format!("cannot open the agent's log {}", log.display()), &failure))?;
     let level = if agent.log_level == "error" { "info" } else { &agent.log_level };
     let mut command = Command::new(&agent.path);
     command
@@ -111,15 +113,19 @@ fn spawn(engine: &Engine, agent: &AgentProgram, log: &Path) -> Result<Child> {
         .arg(&roots.cgroup_parent)
         .args(["agent", "--exit-when-idle"])
         .stdin(Stdio::null())
-        .stdout(output.try_clone().map_err(|failure| failed("cannot duplicate the log's descriptor", &failure))?)
+        .stdout(
+            output.try_clone().map_err(|failure| internal_error("cannot duplicate the log's descriptor", &failure))?,
+        )
         .stderr(output)
         .current_dir("/")
         // A group of its own: the terminal's Ctrl-C is not for it. It leaves the session by itself.
         .process_group(0);
-    tokio::process::Command::from(command).spawn().map_err(|failure| failed("cannot start the swarm agent", &failure))
+    tokio::process::Command::from(command)
+        .spawn()
+        .map_err(|failure| internal_error("cannot start the swarm agent", &failure))
 }
 
-fn failed(what: &str, failure: &std::io::Error) -> Error {
+fn internal_error(what: &str, failure: &std::io::Error) -> Error {
     Error::new(ErrorKind::Internal, format!("{what}: {failure}"))
 }
 

@@ -2,7 +2,7 @@
 
 use skep_cluster::api::{CreateJoinTokenRequest, LimitedToken, NodeRole, RemoveJoinTokenRequest};
 
-use super::HowToJoin;
+use super::JoinInfo;
 use crate::client::{Role, Swarm};
 use crate::error::Result;
 use crate::time::{rfc3339, timestamp};
@@ -48,11 +48,17 @@ impl Swarm {
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] without a limit, [`crate::ErrorKind::NotAManager`].
-    pub async fn how_to_join_once(&self, role: Role, limits: TokenLimits) -> Result<HowToJoin> {
+    pub async fn create_limited_token(&self, role: Role, limits: TokenLimits) -> Result<JoinInfo> {
         let role = if role == Role::Manager { NodeRole::Manager } else { NodeRole::Worker };
         let request = CreateJoinTokenRequest { role: role.into(), expires_ns: limits.expires_ns, uses: limits.uses };
         let made = self.client().create_join_token(request).await?.token.unwrap_or_default();
-        Ok(HowToJoin { token: made.token, address: self.own_address().await? })
+        Ok(JoinInfo { token: made.token, address: self.own_address().await? })
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `create_limited_token`")]
+    pub async fn how_to_join_once(&self, role: Role, limits: TokenLimits) -> Result<JoinInfo> {
+        self.create_limited_token(role, limits).await
     }
 
     /// The tokens with limits, the oldest first.

@@ -96,7 +96,7 @@ impl Swarm {
                         Entry::Occupied(known) => known.into_mut(),
                         Entry::Vacant(new) => new.insert(release.binary(&status.architecture)?),
                     };
-                    decide(&status, release.version(), binary, is_locked && rank != Rank::Worker)
+                    choose_action(&status, release.version(), binary, is_locked && rank != Rank::Worker)
                 }
             };
             let version = node.description.engine.engine_version.clone().unwrap_or_default();
@@ -179,7 +179,7 @@ fn rank(node: &Node) -> Rank {
     }
 }
 
-fn decide(status: &BinaryStatus, version: &str, binary: &Binary, needs_unlock: bool) -> Action {
+fn choose_action(status: &BinaryStatus, version: &str, binary: &Binary, needs_unlock: bool) -> Action {
     let numbers = |version: &str| version.split(['.', '-']).map_while(|part| part.parse().ok()).collect::<Vec<u64>>();
     let is_installed = status.installed_sha256 == binary.sha256;
     if is_installed && status.running_sha256 == binary.sha256 {
@@ -209,7 +209,7 @@ mod tests {
         let action = |version: &str, running: &str, installed: &str, is_packaged, needs_unlock| {
             let (version, running_sha256, installed_sha256) = (version.into(), running.into(), installed.into());
             let status = BinaryStatus { version, running_sha256, installed_sha256, is_packaged, ..Default::default() };
-            decide(&status, "0.9.0", &binary, needs_unlock)
+            choose_action(&status, "0.9.0", &binary, needs_unlock)
         };
         let skips = |action, text: &str| matches!(action, Action::Skip(reason) if reason.contains(text));
         assert!(matches!(action("0.9.0", "new", "new", true, true), Action::None));

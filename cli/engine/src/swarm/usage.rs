@@ -8,7 +8,7 @@ use skep_cluster::client::{Answers, Client};
 
 use crate::client::Swarm;
 use crate::error::Result;
-use crate::reconnect::ask_again;
+use crate::reconnect::retry_request;
 
 /// Whose tasks are added up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,25 +84,25 @@ impl Swarm {
         };
         let request = WatchUsageRequest { scope: scope.into(), refs };
         let answers = self.client().watch_usage(request.clone()).await?;
-        let watching = Watching { client: self.client().clone(), request, answers };
-        Ok(stream::try_unfold(watching, Watching::next).boxed())
+        let watching = UsageStream { client: self.client().clone(), request, answers };
+        Ok(stream::try_unfold(watching, UsageStream::next).boxed())
     }
 }
 
-struct Watching {
+struct UsageStream {
     client: Client,
     /// For the next leader, should this one be lost.
     request: WatchUsageRequest,
     answers: Answers<WatchUsageResponse>,
 }
 
-impl Watching {
+impl UsageStream {
     async fn next(mut self) -> Result<Option<(Vec<TasksUsage>, Self)>> {
         loop {
             match self.answers.next().await {
                 Some(Ok(answer)) => return Ok(Some((answer.sums.into_iter().map(TasksUsage::from).collect(), self))),
                 Some(Err(error)) if error.is_retryable() => {
-                    self.answers = ask_again(error, || self.client.watch_usage(self.request.clone())).await?;
+                    self.answers = retry_request(error, || self.client.watch_usage(self.request.clone())).await?;
                 }
                 Some(Err(error)) => return Err(error.into()),
                 None => return Ok(None),

@@ -19,29 +19,29 @@ use crate::commands::api;
 use crate::context::{self, Node};
 
 /// Initial and maximum restart backoff: another process may be using the socket.
-const PAUSE: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// Keeps the API running for as long as this process runs.
 ///
 /// # Errors
 /// The socket's group does not exist.
 pub(super) fn serve(node: &Node, args: &Agent) -> Result<()> {
-    api::group(args.api_group.as_deref())?;
-    let (program, words, log) = (context::own_program()?, words(node, args), args.log_file.clone());
+    api::resolve_socket_gid(args.api_group.as_deref())?;
+    let (program, words, log) = (context::current_binary()?, api_args(node, args), args.log_file.clone());
     let keep = move || {
-        let mut pause = PAUSE;
+        let mut pause = RESTART_DELAY;
         loop {
             let begun = Instant::now();
             match run(&program, &words, log.as_deref()) {
                 Ok(status) => tracing::warn!(%status, "the API server exited; restarting it"),
                 Err(error) => tracing::warn!(%error, "cannot start the API server"),
             }
-            if begun.elapsed() > PAUSE_MAX {
-                pause = PAUSE;
+            if begun.elapsed() > RESTART_DELAY_MAX {
+                pause = RESTART_DELAY;
             }
             thread::sleep(pause);
-            pause = (pause * 2).min(PAUSE_MAX);
+            pause = (pause * 2).min(RESTART_DELAY_MAX);
         }
     };
     // A dedicated thread, because the parent-death signal is sent when the spawning thread exits.
@@ -59,7 +59,7 @@ fn run(program: &Path, words: &[OsString], log: Option<&Path>) -> io::Result<Exi
 }
 
 /// The arguments that run this binary as the API server of the same node.
-fn words(node: &Node, args: &Agent) -> Vec<OsString> {
+fn api_args(node: &Node, args: &Agent) -> Vec<OsString> {
     let flag = |name: &str, value: OsString| [OsString::from(name), value];
     let mut words = node.flags();
     words.push("api".into());

@@ -12,7 +12,7 @@ use std::ffi::OsString;
 use anyhow::Result;
 use clap_complete::Shell;
 
-use self::typed::{Candidate, Typed};
+use self::typed::{Candidate, PartialWord};
 use crate::args::system::Completion;
 use crate::args::usage;
 use crate::format::output;
@@ -47,7 +47,7 @@ pub(crate) fn script(shell: Shell, name: &str) -> String {
 }
 
 /// The words to complete, if this is a `__complete` invocation.
-pub(crate) fn asked_for(words: &[OsString]) -> Option<&[OsString]> {
+pub(crate) fn requested_words(words: &[OsString]) -> Option<&[OsString]> {
     match words {
         [_, asked, words @ ..] if asked == "__complete" => Some(words),
         _ => None,
@@ -55,21 +55,21 @@ pub(crate) fn asked_for(words: &[OsString]) -> Option<&[OsString]> {
 }
 
 /// Prints the candidates for the last word.
-pub(crate) fn answer(words: &[OsString]) -> i32 {
+pub(crate) fn print_candidates(words: &[OsString]) -> i32 {
     let words: Vec<String> = words.iter().map(|word| word.to_string_lossy().into_owned()).collect();
-    let Typed { beginning, wanted, node } = Typed::read(&words);
-    let names = names::of(wanted.names, &node).into_iter();
+    let PartialWord { beginning, wanted, node } = PartialWord::read(&words);
+    let names = names::list_names(wanted.names, &node).into_iter();
     let names = names.map(|name| Candidate { text: format!("{name}{}", wanted.then), about: String::new() });
     let all = wanted.words.into_iter().chain(names);
     let fitting: Vec<Candidate> = all.filter(|candidate| candidate.text.starts_with(&beginning)).collect();
     let no_space = if wanted.then.is_empty() || fitting.is_empty() { 0 } else { NO_SPACE };
     let no_files = if wanted.files { 0 } else { NO_FILES };
-    let lines: String = fitting.iter().map(line).collect();
+    let lines: String = fitting.iter().map(format_candidate).collect();
     output::print(&format!("{lines}:{}\n", no_space | no_files)).ok();
     0
 }
 
-fn line(candidate: &Candidate) -> String {
+fn format_candidate(candidate: &Candidate) -> String {
     match candidate.about.lines().next() {
         Some(about) => format!("{}\t{about}\n", candidate.text),
         None => format!("{}\n", candidate.text),

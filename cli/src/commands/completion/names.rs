@@ -23,15 +23,15 @@ use crate::context::{self, Node};
 use crate::rootless;
 
 /// How long completion may keep the user waiting; a busy host takes a few seconds.
-const PATIENCE: Duration = Duration::from_secs(5);
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The names of objects of these kinds on the node that `flags` select. Kinds that cannot be listed are skipped.
-pub(super) fn of(kinds: &'static [Kind], flags: &[String]) -> Vec<String> {
+pub(super) fn list_names(kinds: &'static [Kind], flags: &[String]) -> Vec<String> {
     if kinds.is_empty() {
         return Vec::new();
     }
-    let Some((node, _presence)) = enter(flags) else { return Vec::new() };
-    let deadline = Instant::now() + PATIENCE;
+    let Some((node, _presence)) = open_node(flags) else { return Vec::new() };
+    let deadline = Instant::now() + LIST_TIMEOUT;
     let (sender, receiver) = mpsc::channel();
     // A listing that times out ends with the process.
     let listing = move || {
@@ -46,11 +46,11 @@ pub(super) fn of(kinds: &'static [Kind], flags: &[String]) -> Vec<String> {
 }
 
 /// Opens the node as `ps` would, and joins the user's rootless namespaces.
-fn enter(flags: &[String]) -> Option<(Node, Option<Presence>)> {
+fn open_node(flags: &[String]) -> Option<(Node, Option<Presence>)> {
     let words = ["skep"].into_iter().chain(flags.iter().map(String::as_str)).chain(["ps"]);
     let cli = usage::parse(&words.map(OsString::from).collect::<Vec<_>>()).ok()?;
     let (command, mut global) = (cli.command?, cli.global);
-    rootless::settle(&command, &mut global).ok()?;
+    rootless::apply_user_directories(&command, &mut global).ok()?;
     let node = Node::new(&global, "error".to_owned()).ok()?;
     let roots = node.engine().roots();
     // The first command creates directories and, after a boot, starts containers. Completion must not trigger that.
@@ -80,7 +80,7 @@ fn list(node: &Node, kind: Kind) -> Result<Vec<String>> {
             engine.list_volumes(&Filters::default())?.volumes.into_iter().map(|volume| volume.name).collect()
         }
         Kind::Network => {
-            let listed = network::list::listed(node, &ListNetworks::default())?;
+            let listed = network::list::fetch_networks(node, &ListNetworks::default())?;
             listed.networks.into_iter().map(|network| network.name).collect()
         }
         Kind::Service | Kind::Node | Kind::Secret | Kind::Config if !engine.is_in_swarm() => Vec::new(),
@@ -92,12 +92,12 @@ fn list(node: &Node, kind: Kind) -> Result<Vec<String>> {
             let nodes = engine.swarm().await?.list_nodes(&ListNodes::default()).await?;
             Ok(nodes.iter().map(|node| node.hostname().to_owned()).collect())
         })?,
-        Kind::Secret => context::block_on(async { blobs(&engine.swarm().await?, BlobKind::Secret).await })?,
-        Kind::Config => context::block_on(async { blobs(&engine.swarm().await?, BlobKind::Config).await })?,
+        Kind::Secret => context::block_on(async { blob_names(&engine.swarm().await?, BlobKind::Secret).await })?,
+        Kind::Config => context::block_on(async { blob_names(&engine.swarm().await?, BlobKind::Config).await })?,
     })
 }
 
-async fn blobs(swarm: &Swarm, kind: BlobKind) -> Result<Vec<String>> {
+async fn blob_names(swarm: &Swarm, kind: BlobKind) -> Result<Vec<String>> {
     let blobs = swarm.list_blobs(kind, &ListBlobs::default()).await?;
     Ok(blobs.iter().map(|blob| blob.name().to_owned()).collect())
 }

@@ -57,7 +57,7 @@ pub(super) struct Candidate {
 
 /// The sources of candidates for a word; all empty for free-form values.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Wanted {
+pub(super) struct CandidateSources {
     /// Fixed candidates.
     pub words: Vec<Candidate>,
     /// Kinds of existing objects whose names are candidates.
@@ -68,7 +68,7 @@ pub(super) struct Wanted {
     pub files: bool,
 }
 
-impl Wanted {
+impl CandidateSources {
     fn words<T: Into<String>>(words: impl IntoIterator<Item = T>) -> Self {
         let candidate = |word: T| Candidate { text: word.into(), about: String::new() };
         Self { words: words.into_iter().map(candidate).collect(), ..Self::default() }
@@ -85,20 +85,20 @@ impl Wanted {
 
 /// The word that is being typed.
 #[derive(Debug)]
-pub(super) struct Typed {
+pub(super) struct PartialWord {
     /// The prefix typed so far; for `--flag=value`, only the value.
     pub beginning: String,
     /// The sources of its candidates.
-    pub wanted: Wanted,
+    pub wanted: CandidateSources,
     /// The preceding global flags, which select the node.
     pub node: Vec<String>,
 }
 
-impl Typed {
+impl PartialWord {
     /// Analyzes the last of `words`, which exclude the program name.
     pub(super) fn read(words: &[String]) -> Self {
         let (last, before) = words.split_last().map_or(("", words), |(last, before)| (last.as_str(), before));
-        let mut line = Line {
+        let mut line = LineParser {
             command: usage::root(),
             path: Vec::new(),
             positionals: 0,
@@ -109,13 +109,13 @@ impl Typed {
         for word in before {
             line.take(word);
         }
-        let (wanted, beginning) = line.last(last);
+        let (wanted, beginning) = line.complete_last_word(last);
         Self { beginning: beginning.to_owned(), wanted, node: line.node }
     }
 }
 
 /// Parser state for a partial command line.
-struct Line {
+struct LineParser {
     /// The subcommand reached so far.
     command: Command,
     /// Its name, with those above it.
@@ -129,7 +129,7 @@ struct Line {
     node: Vec<String>,
 }
 
-impl Line {
+impl LineParser {
     fn take(&mut self, word: &str) {
         if let Some(flag) = self.awaited.take() {
             if flag.is_global_set() {
@@ -143,13 +143,13 @@ impl Line {
             if self.flag(word).is_some_and(Arg::is_global_set) {
                 self.node.push(word.to_owned());
             }
-            self.awaited = self.awaiting(word).cloned();
+            self.awaited = self.flag_awaiting_value(word).cloned();
         }
     }
 
     fn take_positional(&mut self, word: &str) {
         if self.positionals == 0
-            && let Some(below) = usage::below(&self.command, word)
+            && let Some(below) = usage::build_subcommand(&self.command, word)
         {
             self.path.push(below.get_name().to_owned());
             self.command = below;
@@ -161,11 +161,11 @@ impl Line {
     }
 
     fn flag(&self, word: &str) -> Option<&Arg> {
-        self.command.get_arguments().find(|flag| usage::is_called(flag, word))
+        self.command.get_arguments().find(|flag| usage::matches_flag(flag, word))
     }
 
     /// The flag whose value is the word after this one.
-    fn awaiting(&self, word: &str) -> Option<&Arg> {
+    fn flag_awaiting_value(&self, word: &str) -> Option<&Arg> {
         let has_value = |flag: &&Arg| flag.get_action().takes_values() && !flag.is_require_equals_set();
         if word.starts_with("--") {
             return self.flag(word).filter(|_| !word.contains('=')).filter(has_value);
@@ -179,7 +179,7 @@ impl Line {
     }
 
     /// The candidate sources for the last word, and the prefix to match them against.
-    fn last<'a>(&self, word: &'a str) -> (Wanted, &'a str) {
+    fn complete_last_word<'a>(&self, word: &'a str) -> (CandidateSources, &'a str) {
         if let Some(flag) = &self.awaited {
             return (self.argument(flag), word);
         }
@@ -188,7 +188,7 @@ impl Line {
         }
         match word.split_once('=') {
             Some((name, value)) => (self.flag(name).map(|flag| self.argument(flag)).unwrap_or_default(), value),
-            None => (Wanted { words: self.flags(), ..Wanted::default() }, word),
+            None => (CandidateSources { words: self.flags(), ..CandidateSources::default() }, word),
         }
     }
 
@@ -202,7 +202,7 @@ impl Line {
         names.collect()
     }
 
-    fn positional(&self) -> Wanted {
+    fn positional(&self) -> CandidateSources {
         let all: Vec<&Arg> = self.command.get_positionals().collect();
         let is_repeated =
             |last: &&&Arg| matches!(last.get_action(), ArgAction::Append) && !last.is_trailing_var_arg_set();
@@ -218,21 +218,21 @@ impl Line {
         wanted
     }
 
-    fn argument(&self, argument: &Arg) -> Wanted {
+    fn argument(&self, argument: &Arg) -> CandidateSources {
         let possible = argument.get_possible_values();
         // Docker takes some of them in capitals, too.
         let usual = possible.iter().map(|value| value.get_name()).filter(|name| !name.contains(char::is_uppercase));
         let usual: Vec<&str> = usual.filter(|name| !name.is_empty()).collect();
         let help = help(argument);
-        if let Some(words) = Some(usual).filter(|usual| !usual.is_empty()).or_else(|| listed(&help)) {
-            return Wanted::words(words);
+        if let Some(words) = Some(usual).filter(|usual| !usual.is_empty()).or_else(|| values_in_help(&help)) {
+            return CandidateSources::words(words);
         }
         let verb = self.path.last().map_or("", String::as_str);
         let noun = self.path.first().map_or("", String::as_str);
         let value = argument.get_value_names().and_then(|names| names.first()).map_or("", |name| name.as_str());
         match argument.get_long() {
-            Some(name) => of_flag(verb, name, value),
-            None => of_positional(noun, verb, value),
+            Some(name) => sources_for_flag(verb, name, value),
+            None => sources_for_positional(noun, verb, value),
         }
     }
 }
@@ -242,7 +242,7 @@ fn help(argument: &Arg) -> String {
 }
 
 /// The values that a help text lists: `("active", "pause", "drain")`.
-fn listed(help: &str) -> Option<Vec<&str>> {
+fn values_in_help(help: &str) -> Option<Vec<&str>> {
     let mut lists = help.split('(').skip(1).filter_map(|rest| rest.split_once(')'));
     lists.find_map(|(list, _)| {
         let words = list.split([' ', ',']).filter(|word| !word.is_empty() && *word != "or");
@@ -250,59 +250,63 @@ fn listed(help: &str) -> Option<Vec<&str>> {
     })
 }
 
-fn of_flag(verb: &str, name: &str, value: &str) -> Wanted {
+fn sources_for_flag(verb: &str, name: &str, value: &str) -> CandidateSources {
     match name {
-        "config" | "config-add" | "config-rm" => Wanted::names(&[Kind::Config]),
-        "image" => Wanted::names(&[Kind::Image]),
+        "config" | "config-add" | "config-rm" => CandidateSources::names(&[Kind::Config]),
+        "image" => CandidateSources::names(&[Kind::Image]),
         // For `build`, these flags do not name skep objects.
-        "config-from" | "network" | "network-add" | "network-rm" if verb != "build" => Wanted::names(&[Kind::Network]),
-        "secret" | "secret-add" | "secret-rm" if verb != "build" => Wanted::names(&[Kind::Secret]),
-        "after" | "after-rm" => Wanted::names(&[Kind::Service]),
-        "link" | "volumes-from" => Wanted::names(&[Kind::Container(&[])]),
-        "volume" => Wanted { names: &[Kind::Volume], then: ":", ..Wanted::files() },
-        "endpoint-mode" => Wanted::words(["dnsrr", "vip"]),
-        "log-driver" => Wanted::words(LOG_DRIVERS),
-        "restart" => Wanted::words(["always", "no", "on-failure", "unless-stopped"]),
-        "signal" | "stop-signal" => {
-            Wanted::words(Signal::iterator().filter_map(|one| one.as_str().strip_prefix("SIG")))
+        "config-from" | "network" | "network-add" | "network-rm" if verb != "build" => {
+            CandidateSources::names(&[Kind::Network])
         }
-        "device" | "input" | "output" => Wanted::files(),
-        _ if name.ends_with("file") || matches!(value, "directory" | "file" | "pem-file") => Wanted::files(),
-        _ => Wanted::default(),
+        "secret" | "secret-add" | "secret-rm" if verb != "build" => CandidateSources::names(&[Kind::Secret]),
+        "after" | "after-rm" => CandidateSources::names(&[Kind::Service]),
+        "link" | "volumes-from" => CandidateSources::names(&[Kind::Container(&[])]),
+        "volume" => CandidateSources { names: &[Kind::Volume], then: ":", ..CandidateSources::files() },
+        "endpoint-mode" => CandidateSources::words(["dnsrr", "vip"]),
+        "log-driver" => CandidateSources::words(LOG_DRIVERS),
+        "restart" => CandidateSources::words(["always", "no", "on-failure", "unless-stopped"]),
+        "signal" | "stop-signal" => {
+            CandidateSources::words(Signal::iterator().filter_map(|one| one.as_str().strip_prefix("SIG")))
+        }
+        "device" | "input" | "output" => CandidateSources::files(),
+        _ if name.ends_with("file") || matches!(value, "directory" | "file" | "pem-file") => CandidateSources::files(),
+        _ => CandidateSources::default(),
     }
 }
 
-fn of_positional(noun: &str, verb: &str, value: &str) -> Wanted {
+fn sources_for_positional(noun: &str, verb: &str, value: &str) -> CandidateSources {
     match value {
         // OCI containers belong to the engine that created them.
-        "CONTAINER" if noun == "oci" => Wanted::default(),
-        "CONTAINER" => Wanted::names(containers(verb)),
+        "CONTAINER" if noun == "oci" => CandidateSources::default(),
+        "CONTAINER" => CandidateSources::names(containers_for_command(verb)),
         "SRC_PATH" | "DEST_PATH" if noun == "service" => {
-            Wanted { names: &[Kind::Service], then: ":", ..Wanted::files() }
+            CandidateSources { names: &[Kind::Service], then: ":", ..CandidateSources::files() }
         }
-        "SRC_PATH" | "DEST_PATH" if noun == "compose" => Wanted::files(),
-        "SRC_PATH" | "DEST_PATH" => Wanted { names: &[Kind::Container(&[])], then: ":", ..Wanted::files() },
-        "IMAGE" | "NAME" | "REPOSITORY" | "SOURCE_IMAGE" | "TARGET_IMAGE" => Wanted::names(&[Kind::Image]),
+        "SRC_PATH" | "DEST_PATH" if noun == "compose" => CandidateSources::files(),
+        "SRC_PATH" | "DEST_PATH" => {
+            CandidateSources { names: &[Kind::Container(&[])], then: ":", ..CandidateSources::files() }
+        }
+        "IMAGE" | "NAME" | "REPOSITORY" | "SOURCE_IMAGE" | "TARGET_IMAGE" => CandidateSources::names(&[Kind::Image]),
         // The name must be a new one.
-        "CONFIG" | "NETWORK" | "SECRET" | "VOLUME" if verb == "create" => Wanted::default(),
-        "CONFIG" => Wanted::names(&[Kind::Config]),
-        "NETWORK" => Wanted::names(&[Kind::Network]),
-        "SECRET" => Wanted::names(&[Kind::Secret]),
-        "VOLUME" => Wanted::names(&[Kind::Volume]),
-        "NODE" => Wanted::names(&[Kind::Node]),
+        "CONFIG" | "NETWORK" | "SECRET" | "VOLUME" if verb == "create" => CandidateSources::default(),
+        "CONFIG" => CandidateSources::names(&[Kind::Config]),
+        "NETWORK" => CandidateSources::names(&[Kind::Network]),
+        "SECRET" => CandidateSources::names(&[Kind::Secret]),
+        "VOLUME" => CandidateSources::names(&[Kind::Volume]),
+        "NODE" => CandidateSources::names(&[Kind::Node]),
         // They are in the project's file.
-        "SERVICE" if noun == "compose" => Wanted::default(),
-        "SERVICE" | "SERVICE|TASK" => Wanted::names(&[Kind::Service]),
-        "SERVICE=REPLICAS" => Wanted { then: "=", ..Wanted::names(&[Kind::Service]) },
-        "NAME|ID" => Wanted::names(EVERYTHING),
-        "ROLE" => Wanted::words(["manager", "worker"]),
-        "DIRECTORY" | "FILE" | "PATH | URL | -" | "file|-" | "file|URL|-" => Wanted::files(),
-        _ => Wanted::default(),
+        "SERVICE" if noun == "compose" => CandidateSources::default(),
+        "SERVICE" | "SERVICE|TASK" => CandidateSources::names(&[Kind::Service]),
+        "SERVICE=REPLICAS" => CandidateSources { then: "=", ..CandidateSources::names(&[Kind::Service]) },
+        "NAME|ID" => CandidateSources::names(EVERYTHING),
+        "ROLE" => CandidateSources::words(["manager", "worker"]),
+        "DIRECTORY" | "FILE" | "PATH | URL | -" | "file|-" | "file|URL|-" => CandidateSources::files(),
+        _ => CandidateSources::default(),
     }
 }
 
 /// The containers that a command can act on.
-fn containers(verb: &str) -> &'static [Kind] {
+fn containers_for_command(verb: &str) -> &'static [Kind] {
     match verb {
         "attach" | "exec" | "pause" | "top" => &[Kind::Container(&["running"])],
         "kill" | "port" | "stats" | "stop" | "wait" => &[Kind::Container(ACTIVE)],
@@ -317,8 +321,8 @@ mod tests {
     use super::*;
 
     /// What may come at the end of a line.
-    fn after(line: &str) -> Typed {
-        Typed::read(&line.split(' ').map(str::to_owned).collect::<Vec<_>>())
+    fn after(line: &str) -> PartialWord {
+        PartialWord::read(&line.split(' ').map(str::to_owned).collect::<Vec<_>>())
     }
 
     fn words(line: &str) -> Vec<String> {
@@ -372,7 +376,7 @@ mod tests {
             assert_eq!(after(line).wanted.names, names, "{line}");
         }
         assert_eq!(after("run --network=ap").beginning, "ap");
-        assert_eq!(after("ps --format ").wanted, Wanted::default());
+        assert_eq!(after("ps --format ").wanted, CandidateSources::default());
         for (line, expected) in [
             ("run --restart ", &["always", "no", "on-failure", "unless-stopped"][..]),
             ("run --pull ", &["always", "missing", "never"]),

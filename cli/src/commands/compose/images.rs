@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Error, Result, anyhow, bail};
 use skep_compose::model::{self, Service};
 use skep_compose::{ImagePolicy, Project, Warning};
-use skep_engine::compose::image_of;
+use skep_engine::compose::service_image_name;
 use skep_engine::images::{PlatformChoice, PullPolicy};
 use skep_image::Platform;
 use tempfile::NamedTempFile;
@@ -21,7 +21,7 @@ use crate::{defaults, failure};
 
 /// Command-line options for building and pulling a project's images before it starts.
 #[derive(Debug, Default)]
-pub(super) struct Fresh<'a> {
+pub(super) struct ImageOptions<'a> {
     /// Build every service that has a `build` section.
     pub(super) builds: bool,
     /// A pull policy that overrides those of the services.
@@ -71,9 +71,9 @@ pub(super) fn pull(node: &Node, project: &Project, args: &Pull) -> Result<i32> {
 }
 
 /// Builds or pulls the images of `services`, as their pull policies require.
-pub(super) fn have(node: &Node, project: &Project, services: &[&str], fresh: &Fresh<'_>) -> Result<()> {
+pub(super) fn ensure_images(node: &Node, project: &Project, services: &[&str], fresh: &ImageOptions<'_>) -> Result<()> {
     for (key, service) in services.iter().filter_map(|key| Some((*key, project.services.get(*key)?))) {
-        let (image, platform) = (image_of(project, key), PlatformChoice::read(service.platform.as_deref())?);
+        let (image, platform) = (service_image_name(project, key), PlatformChoice::read(service.platform.as_deref())?);
         let policy = policy(service, fresh)?;
         match &service.build {
             Some(build) if fresh.builds || policy == ImagePolicy::Build => build_one(node, project, key, build, &[])?,
@@ -83,7 +83,7 @@ pub(super) fn have(node: &Node, project: &Project, services: &[&str], fresh: &Fr
                 }
             }
             _ => {
-                let policy = policy_now(node, &image, policy)?;
+                let policy = effective_pull_policy(node, &image, policy)?;
                 let is_here = node.engine().has_image(&image, &platform, policy)?;
                 match &service.build {
                     _ if is_here => {}
@@ -98,7 +98,7 @@ pub(super) fn have(node: &Node, project: &Project, services: &[&str], fresh: &Fr
 }
 
 /// The pull policy of a service; the command-line flag takes precedence.
-fn policy(service: &Service, fresh: &Fresh<'_>) -> Result<ImagePolicy> {
+fn policy(service: &Service, fresh: &ImageOptions<'_>) -> Result<ImagePolicy> {
     let policy = match fresh.pull {
         Some(word) => ImagePolicy::read(word).map(Some),
         None => ImagePolicy::of(service),
@@ -107,7 +107,7 @@ fn policy(service: &Service, fresh: &Fresh<'_>) -> Result<ImagePolicy> {
 }
 
 /// Resolves a policy against the age of the local image.
-fn policy_now(node: &Node, image: &str, policy: ImagePolicy) -> Result<PullPolicy> {
+fn effective_pull_policy(node: &Node, image: &str, policy: ImagePolicy) -> Result<PullPolicy> {
     Ok(match policy {
         ImagePolicy::Always => PullPolicy::Always,
         ImagePolicy::After(age) if node.engine().is_stale(image, age)? => PullPolicy::Always,
@@ -118,16 +118,16 @@ fn policy_now(node: &Node, image: &str, policy: ImagePolicy) -> Result<PullPolic
 
 /// Builds a service's image by running `skep build` with equivalent flags.
 fn build_one(node: &Node, project: &Project, key: &str, build: &model::Build, more: &[String]) -> Result<()> {
-    let words = words(project, key, build)?.into_iter().chain(more.iter().cloned());
-    warn(unbuilt(project, key, build).as_slice());
+    let words = build_flags(project, key, build)?.into_iter().chain(more.iter().cloned());
+    warn(multi_platform_warning(project, key, build).as_slice());
     // The temporary file lives until the build ends; the build context is not modified.
-    let written = build.dockerfile_inline.as_deref().map(written).transpose()?;
+    let written = build.dockerfile_inline.as_deref().map(write_inline_dockerfile).transpose()?;
     let words = words.chain(written.iter().map(|file| format!("--file={}", file.path().display())));
     let context = context(project, build);
     let line = ["skep", "build"].map(str::to_owned).into_iter().chain(words).chain(["--".to_owned(), context]);
     match usage::parse(&line.map(OsString::from).collect::<Vec<_>>()) {
         Ok(mut cli) => {
-            cli.command.as_mut().map_or(Ok(()), defaults::fill)?;
+            cli.command.as_mut().map_or(Ok(()), defaults::fill_unset_flags)?;
             match cli.command {
                 Some(Command::Build(args)) => image::build::run(node, &args).map(drop),
                 _ => bail!("service {key:?} cannot be built"),
@@ -140,7 +140,7 @@ fn build_one(node: &Node, project: &Project, key: &str, build: &model::Build, mo
 }
 
 /// Writes an inline Dockerfile to a temporary file.
-fn written(text: &str) -> Result<NamedTempFile> {
+fn write_inline_dockerfile(text: &str) -> Result<NamedTempFile> {
     let file = NamedTempFile::new().context("cannot create a temporary file")?;
     fs::write(file.path(), text).with_context(|| format!("cannot write {}", file.path().display()))?;
     Ok(file)
@@ -155,7 +155,7 @@ fn platform<'a>(project: &'a Project, key: &str, build: &'a model::Build) -> Opt
 }
 
 /// Warns that only one image is built when the file lists several platforms.
-fn unbuilt(project: &Project, key: &str, build: &model::Build) -> Option<Warning> {
+fn multi_platform_warning(project: &Project, key: &str, build: &model::Build) -> Option<Warning> {
     let built = platform(project, key, build).filter(|_| build.platforms.len() > 1)?;
     let words =
         format!("only the image for {built} is built: build others by `skep build --platform`, each with its own tag");
@@ -168,7 +168,7 @@ fn context(project: &Project, build: &model::Build) -> String {
 }
 
 /// Rejects build options that `skep build` has no flags for.
-fn check(project: &Project, key: &str, build: &model::Build) -> Result<()> {
+fn validate_build(project: &Project, key: &str, build: &model::Build) -> Result<()> {
     let is_asked = |text: &Option<String>| text.as_deref().is_some_and(|text| text != "false");
     let has_both = build.dockerfile_inline.is_some() && build.dockerfile.is_some();
     let platform = platform(project, key, build);
@@ -188,15 +188,15 @@ fn check(project: &Project, key: &str, build: &model::Build) -> Result<()> {
         ("sbom", is_asked(&build.sbom), "attestations are not supported: remove this key"),
     ];
     match refused.iter().find(|(_, is_asked, _)| *is_asked) {
-        Some((field, _, words)) => Err(anyhow!(project.refused(&["services", key, "build", field], words))),
+        Some((field, _, words)) => Err(anyhow!(project.key_error(&["services", key, "build", field], words))),
         None => Ok(()),
     }
 }
 
 /// Formats a build secret as the value of `--secret`.
-fn secret(project: &Project, key: &str, asked: &model::FileMount) -> Result<String> {
+fn secret_flag_value(project: &Project, key: &str, asked: &model::FileMount) -> Result<String> {
     let id = asked.target.as_deref().unwrap_or(&asked.source);
-    let refused = |words: String| anyhow!(project.refused(&["services", key, "build", "secrets"], words));
+    let refused = |words: String| anyhow!(project.key_error(&["services", key, "build", "secrets"], words));
     match project.secrets.get(&asked.source) {
         Some(model::Blob { file: Some(file), .. }) => Ok(format!("id={id},src={file}")),
         // Variables from `.env` are not in this process's environment.
@@ -209,10 +209,10 @@ fn secret(project: &Project, key: &str, asked: &model::FileMount) -> Result<Stri
 }
 
 /// Converts a `build` section to flags of `skep build`.
-fn words(project: &Project, key: &str, build: &model::Build) -> Result<Vec<String>> {
-    check(project, key, build)?;
-    let secrets = build.secrets.iter().map(|asked| secret(project, key, asked)).collect::<Result<_>>()?;
-    let mut words = vec![format!("--tag={}", image_of(project, key))];
+fn build_flags(project: &Project, key: &str, build: &model::Build) -> Result<Vec<String>> {
+    validate_build(project, key, build)?;
+    let secrets = build.secrets.iter().map(|asked| secret_flag_value(project, key, asked)).collect::<Result<_>>()?;
+    let mut words = vec![format!("--tag={}", service_image_name(project, key))];
     let mut push = |flag: &str, values: Vec<String>| {
         words.extend(values.into_iter().map(|value| format!("--{flag}={value}")));
     };
@@ -279,7 +279,7 @@ pub(crate) mod tests {
     }
 
     fn words_for(project: &Project) -> Result<Vec<String>> {
-        words(project, "app", project.services["app"].build.as_ref().unwrap())
+        build_flags(project, "app", project.services["app"].build.as_ref().unwrap())
     }
 
     /// The flags for a service that is built so.
@@ -318,7 +318,7 @@ pub(crate) mod tests {
             let expected = expected.map(|platform| format!("--platform={platform}"));
             let words = words_for(&project).unwrap();
             assert_eq!(words.iter().find(|word| word.starts_with("--platform")), expected.as_ref(), "{keys}");
-            let warning = unbuilt(&project, "app", project.services["app"].build.as_ref().unwrap());
+            let warning = multi_platform_warning(&project, "app", project.services["app"].build.as_ref().unwrap());
             assert_eq!(warning.is_some(), is_warned, "{keys}");
         }
         let error = words_for(&project("build: {platforms: [linux/s390x]}\n    platform: linux/arm64")).unwrap_err();

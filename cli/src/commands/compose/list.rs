@@ -14,7 +14,7 @@ use skep_engine::docker::container::{Port as Published, Summary, Top};
 use skep_engine::docker::image::Image;
 use skep_engine::images::PlatformChoice;
 
-use super::{members, project, running};
+use super::{find_running_member, members, project};
 use crate::args::compose::{Images, List as ListFlags, Port, ProjectFlags, Projects};
 use crate::args::container::Port as OfContainer;
 use crate::commands::container::{list, port, top as processes};
@@ -27,7 +27,7 @@ const NONE: &str = "<none>";
 
 /// `compose ps`
 pub(super) fn ps(node: &Node, flags: &ProjectFlags, args: &ListFlags) -> Result<i32> {
-    let project = project::of_flags(flags, &args.named, false)?;
+    let project = project::load_from_flags(flags, &args.named, false)?;
     let now = Timestamp::now();
     let mut members = members(node, &project, &args.named)?;
     members.retain(|member| args.all || member.is_running() && !member.is_one_off);
@@ -75,7 +75,7 @@ fn print(list: List<'_>, format: Option<&str>) -> Result<i32> {
 
 /// `compose ls`
 pub(super) fn projects(node: &Node, args: &Projects) -> Result<i32> {
-    let filters = filter::all(&args.list.filter);
+    let filters = filter::to_filters(&args.list.filter);
     filters.accept(&["name"])?;
     let wanted = filters.names("name")?;
     let mut request = ListContainers { all: args.all, ..ListContainers::default() };
@@ -114,7 +114,7 @@ fn project_row(name: &str, containers: &[&Summary]) -> Value {
 
 /// `compose images`
 pub(super) fn images(node: &Node, flags: &ProjectFlags, args: &Images) -> Result<i32> {
-    let project = project::of_flags(flags, &args.services, false)?;
+    let project = project::load_from_flags(flags, &args.services, false)?;
     let now = (args.format.as_deref() != Some("json")).then(Timestamp::now);
     let (mut rows, mut ids) = (Vec::new(), BTreeSet::new());
     for member in members(node, &project, &args.services)? {
@@ -171,15 +171,15 @@ fn image_row(container: &str, image: &Image, now: Option<Timestamp>) -> Value {
 
 /// `compose port`
 pub(super) fn port(node: &Node, flags: &ProjectFlags, args: &Port) -> Result<i32> {
-    let project = project::of_flags(flags, slice::from_ref(&args.service), false)?;
+    let project = project::load_from_flags(flags, slice::from_ref(&args.service), false)?;
     let members = node.engine().project_members(&project.name)?;
-    let member = running(&members, &args.service, args.index)?;
+    let member = find_running_member(&members, &args.service, args.index)?;
     let Some(wanted) = args.port else {
         return port::run(node, &OfContainer { container: member.container.id.clone(), port: None });
     };
     let ports = &member.container.ports;
     let is_meant = |port: &&Published| port.private_port == wanted && port.kind.eq_ignore_ascii_case(&args.protocol);
-    let Some(address) = ports.iter().filter(is_meant).find_map(port::published_at) else {
+    let Some(address) = ports.iter().filter(is_meant).find_map(port::published_address) else {
         let known: BTreeSet<String> = ports.iter().map(|port| format!("{}/{}", port.private_port, port.kind)).collect();
         let known = known.into_iter().collect::<Vec<_>>().join(", ");
         bail!("no port {wanted}/{} for container {}: {known}", args.protocol, member.name());
@@ -190,7 +190,7 @@ pub(super) fn port(node: &Node, flags: &ProjectFlags, args: &Port) -> Result<i32
 
 /// `compose top`
 pub(super) fn top(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<i32> {
-    let project = project::of_flags(flags, services, false)?;
+    let project = project::load_from_flags(flags, services, false)?;
     let mut all = Top::default();
     for member in members(node, &project, services)?.iter().filter(|member| member.is_running()) {
         let Top { titles, processes } = node.engine().top_container(&member.container.id, &[])?;
@@ -200,7 +200,7 @@ pub(super) fn top(node: &Node, flags: &ProjectFlags, services: &[String]) -> Res
         all.processes.extend(processes.into_iter().map(|process| led([&member.service, &number], process)));
     }
     if !all.processes.is_empty() {
-        output::print(&processes::table_of(all))?;
+        output::print(&processes::format_process_table(all))?;
     }
     Ok(0)
 }

@@ -8,14 +8,14 @@ use futures::{StreamExt, TryStreamExt};
 use jiff::Timestamp;
 use skep_compose::Project;
 use skep_engine::compose::Member;
-use skep_engine::time::moment;
+use skep_engine::time::parse_time_arg;
 use skep_engine::{Engine, ErrorKind};
 use skep_runtime::{LogEntry, LogOptions};
 
 use super::members;
 use super::project::warn;
 use crate::args::compose::{LineFlags, Logs};
-use crate::commands::container::logs::{self, tail};
+use crate::commands::container::logs::{self, parse_tail};
 use crate::context::{self, Node};
 use crate::format::human;
 
@@ -27,16 +27,16 @@ pub(super) fn run(node: &Node, project: &Project, args: &Logs) -> Result<i32> {
     let now = Timestamp::now();
     let options = LogOptions {
         follow: args.follow,
-        since: args.since.as_deref().map(|text| moment(text, now)).transpose()?,
-        until: args.until.as_deref().map(|text| moment(text, now)).transpose()?,
-        tail: tail(&args.tail)?.map(|lines| usize::try_from(lines).unwrap_or(usize::MAX)),
+        since: args.since.as_deref().map(|text| parse_time_arg(text, now)).transpose()?,
+        until: args.until.as_deref().map(|text| parse_time_arg(text, now)).transpose()?,
+        tail: parse_tail(&args.tail)?.map(|lines| usize::try_from(lines).unwrap_or(usize::MAX)),
         ..LogOptions::default()
     };
     let mut members = members(node, project, &args.services)?;
     members.retain(|member| !member.is_one_off);
     context::block_on(async {
-        let names = Names::new(&members, &args.lines);
-        let mut said = merged(node.engine(), &members, options).await?;
+        let names = LogPrinter::new(&members, &args.lines);
+        let mut said = merge_logs(node.engine(), &members, options).await?;
         while let Some((index, entry)) = said.try_next().await? {
             if !names.write(index, &entry)? {
                 break;
@@ -47,10 +47,10 @@ pub(super) fn run(node: &Node, project: &Project, args: &Logs) -> Result<i32> {
 }
 
 /// A stream of log entries, each with the index of its container.
-pub(super) type Said = SelectAll<BoxStream<'static, Result<(usize, LogEntry)>>>;
+pub(super) type MergedLogs = SelectAll<BoxStream<'static, Result<(usize, LogEntry)>>>;
 
 /// Merges the containers' logs as lines arrive. Existing lines come one container after the other.
-pub(super) async fn merged(engine: &Engine, members: &[Member], options: LogOptions) -> Result<Said> {
+pub(super) async fn merge_logs(engine: &Engine, members: &[Member], options: LogOptions) -> Result<MergedLogs> {
     let mut logs = Vec::new();
     for (index, member) in members.iter().enumerate() {
         let log = match engine.logs(&member.container.id, options.clone()).await {
@@ -67,12 +67,12 @@ pub(super) async fn merged(engine: &Engine, members: &[Member], options: LogOpti
 }
 
 /// Writes log lines with a per-container prefix.
-pub(super) struct Names {
+pub(super) struct LogPrinter {
     prefixes: Vec<String>,
     timestamps: bool,
 }
 
-impl Names {
+impl LogPrinter {
     pub(super) fn new(members: &[Member], flags: &LineFlags) -> Self {
         let is_coloured = !flags.no_color && std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
         let names: Vec<String> = members.iter().map(|member| format!("{}-{}", member.service, member.number)).collect();
@@ -94,6 +94,6 @@ impl Names {
         if self.timestamps {
             before.push_str(&format!("{} ", human::rfc3339(Some(entry.time))));
         }
-        logs::write(entry.stream, &before, &entry.line)
+        logs::write_prefixed_line(entry.stream, &before, &entry.line)
     }
 }

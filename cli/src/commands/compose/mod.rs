@@ -12,7 +12,7 @@ use std::{iter, slice};
 use anyhow::{Context, Result, anyhow, bail};
 use skep_compose::Project;
 use skep_compose::model::Service;
-use skep_engine::compose::{Down, Member, News, image_of};
+use skep_engine::compose::{Down, Member, ProgressEvent, service_image_name};
 use skep_engine::containers::RemoveContainer;
 
 use crate::args::compose::{
@@ -21,8 +21,8 @@ use crate::args::compose::{
 use crate::args::container::Copy as OfContainer;
 use crate::args::deprecated::ContentTrust;
 use crate::args::image::Push as OfImage;
-use crate::commands::container::copy::{self, Way};
-use crate::commands::container::prune::confirmed;
+use crate::commands::container::copy::{self, Direction};
+use crate::commands::container::prune::prompt_confirmation;
 use crate::commands::image;
 use crate::context::{self, Node};
 use crate::failure;
@@ -32,39 +32,39 @@ use crate::format::output;
 pub(crate) fn dispatch(node: &Node, args: Compose) -> Result<i32> {
     let flags = &args.project;
     match args.command {
-        Command::Build(args) => images::build(node, &project::of_flags(flags, &args.services, false)?, &args),
+        Command::Build(args) => images::build(node, &project::load_from_flags(flags, &args.services, false)?, &args),
         Command::Config(args) => config(flags, &args),
         Command::Cp(args) => copy(node, flags, &args),
         Command::Create(create) => {
-            let project = project::of_flags(flags, &create.services, false)?;
+            let project = project::load_from_flags(flags, &create.services, false)?;
             up::run(node, &project, &Up { create, no_start: true, ..Up::default() })
         }
-        Command::Version(args) => super::version::of_compose(&args),
+        Command::Version(args) => super::version::run_compose_version(&args),
         Command::Down(args) => down(node, flags, &args),
-        Command::Exec(args) => run::exec(node, &project::of_flags(flags, &[], false)?, args),
+        Command::Exec(args) => run::exec(node, &project::load_from_flags(flags, &[], false)?, args),
         Command::Images(args) => list::images(node, flags, &args),
         Command::Kill(args) => kill(node, flags, &args),
-        Command::Logs(args) => logs::run(node, &project::of_flags(flags, &args.services, false)?, &args),
+        Command::Logs(args) => logs::run(node, &project::load_from_flags(flags, &args.services, false)?, &args),
         Command::Ls(args) => list::projects(node, &args),
         Command::Port(args) => list::port(node, flags, &args),
         Command::Ps(args) => list::ps(node, flags, &args),
-        Command::Pull(args) => images::pull(node, &project::of_flags(flags, &args.services, false)?, &args),
+        Command::Pull(args) => images::pull(node, &project::load_from_flags(flags, &args.services, false)?, &args),
         Command::Push(args) => push(node, flags, &args),
         Command::Restart(args) => stop(node, flags, &args, true),
         Command::Rm(args) => remove(node, flags, &args),
         Command::Run(args) => {
             let service = args.words.first().cloned();
-            run::run(node, &project::of_flags(flags, service.as_slice(), false)?, args)
+            run::run(node, &project::load_from_flags(flags, service.as_slice(), false)?, args)
         }
         Command::Start(args) => start(node, flags, &args.services),
         Command::Stop(args) => stop(node, flags, &args, false),
         Command::Top(args) => list::top(node, flags, &args.services),
-        Command::Up(args) => up::run(node, &project::of_flags(flags, &args.create.services, false)?, &args),
+        Command::Up(args) => up::run(node, &project::load_from_flags(flags, &args.create.services, false)?, &args),
     }
 }
 
 /// Prints a progress event to stderr; stdout is reserved for container output.
-fn tell(news: News) {
+fn print_progress(news: ProgressEvent) {
     eprintln!(" {news}");
 }
 
@@ -78,7 +78,7 @@ fn members(node: &Node, project: &Project, services: &[String]) -> Result<Vec<Me
 
 /// The service's running container with this index, or its first one. Falls back to a one-off container of `compose
 /// run`.
-fn running<'a>(members: &'a [Member], service: &str, index: Option<u64>) -> Result<&'a Member> {
+fn find_running_member<'a>(members: &'a [Member], service: &str, index: Option<u64>) -> Result<&'a Member> {
     let is_meant = |member: &&Member| {
         member.is_running() && member.service == service && index.is_none_or(|index| member.number == index)
     };
@@ -91,12 +91,12 @@ fn running<'a>(members: &'a [Member], service: &str, index: Option<u64>) -> Resu
 
 /// `compose config`
 fn config(flags: &ProjectFlags, args: &Config) -> Result<i32> {
-    let project = project::of_flags(flags, &args.named, args.no_interpolate)?;
+    let project = project::load_from_flags(flags, &args.named, args.no_interpolate)?;
     if args.quiet {
         return Ok(0);
     }
     if args.services || args.images {
-        let shown = |name: &&str| if args.services { (*name).to_owned() } else { image_of(&project, name) };
+        let shown = |name: &&str| if args.services { (*name).to_owned() } else { service_image_name(&project, name) };
         project.ordered().iter().map(shown).try_for_each(output::line)?;
         return Ok(0);
     }
@@ -109,32 +109,32 @@ fn config(flags: &ProjectFlags, args: &Config) -> Result<i32> {
 fn down(node: &Node, flags: &ProjectFlags, args: &DownFlags) -> Result<i32> {
     // Also remove services that were started through a profile.
     let flags = ProjectFlags { profile: vec!["*".to_owned()], ..flags.clone() };
-    let project = project::of_flags(&flags, &[], false)?;
+    let project = project::load_from_flags(&flags, &[], false)?;
     let is_removed = |service: &Service| match args.rmi.as_deref() {
         Some("local") => service.image.is_none(),
         which => which.is_some(),
     };
     let removed = project.services.iter().filter(|(_, service)| is_removed(service));
     let how = Down {
-        images: removed.map(|(key, _)| image_of(&project, key)).collect(),
+        images: removed.map(|(key, _)| service_image_name(&project, key)).collect(),
         volumes: args.volumes,
         remove_orphans: args.remove_orphans,
         timeout: args.timeout,
     };
-    context::block_on(async { Ok(node.engine().compose_down(&project, &how, &tell).await?) })?;
+    context::block_on(async { Ok(node.engine().compose_down(&project, &how, &print_progress).await?) })?;
     Ok(0)
 }
 
 /// `compose stop` and `compose restart`
 fn stop(node: &Node, flags: &ProjectFlags, args: &Stop, starts: bool) -> Result<i32> {
-    let project = project::of_flags(flags, &args.services, false)?;
+    let project = project::load_from_flags(flags, &args.services, false)?;
     let services = if starts { project.restarted_with(&args.services) } else { args.services.clone() };
     let members = members(node, &project, &services)?;
     let chosen: Vec<&Member> = members.iter().filter(|member| !member.is_one_off).collect();
     context::block_on(async {
-        node.engine().stop_members(&project, &chosen, args.timeout, &tell).await?;
+        node.engine().stop_members(&project, &chosen, args.timeout, &print_progress).await?;
         if starts {
-            node.engine().start_members(&project, &chosen, &tell).await?;
+            node.engine().start_members(&project, &chosen, &print_progress).await?;
         }
         Ok(0)
     })
@@ -142,7 +142,7 @@ fn stop(node: &Node, flags: &ProjectFlags, args: &Stop, starts: bool) -> Result<
 
 /// `compose start`
 fn start(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<i32> {
-    let project = project::of_flags(flags, services, false)?;
+    let project = project::load_from_flags(flags, services, false)?;
     let members = members(node, &project, services)?;
     let is_own = |member: &&Member| !member.is_one_off && project.services.contains_key(&member.service);
     let own: Vec<&Member> = members.iter().filter(is_own).collect();
@@ -151,13 +151,13 @@ fn start(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<i32> 
         bail!("service {service:?} has no container to start: see `skep compose up`");
     }
     let stopped: Vec<&Member> = own.into_iter().filter(|member| !member.is_running()).collect();
-    context::block_on(async { Ok(node.engine().start_members(&project, &stopped, &tell).await?) })?;
+    context::block_on(async { Ok(node.engine().start_members(&project, &stopped, &print_progress).await?) })?;
     Ok(0)
 }
 
 /// `compose kill`
 fn kill(node: &Node, flags: &ProjectFlags, args: &Kill) -> Result<i32> {
-    let project = project::of_flags(flags, &args.services, false)?;
+    let project = project::load_from_flags(flags, &args.services, false)?;
     let members = members(node, &project, &args.services)?;
     let is_own = |member: &Member| args.remove_orphans || project.services.contains_key(&member.service);
     let chosen: Vec<&Member> = members.iter().filter(|member| !member.has_ended() && is_own(member)).collect();
@@ -165,13 +165,13 @@ fn kill(node: &Node, flags: &ProjectFlags, args: &Kill) -> Result<i32> {
         eprintln!("No container to kill");
         return Ok(0);
     }
-    context::block_on(async { Ok(node.engine().kill_members(&chosen, &args.signal, &tell).await?) })?;
+    context::block_on(async { Ok(node.engine().kill_members(&chosen, &args.signal, &print_progress).await?) })?;
     Ok(0)
 }
 
 /// `compose rm`
 fn remove(node: &Node, flags: &ProjectFlags, args: &Remove) -> Result<i32> {
-    let project = project::of_flags(flags, &args.services, false)?;
+    let project = project::load_from_flags(flags, &args.services, false)?;
     let own = || -> Result<Vec<Member>> {
         let mut members = members(node, &project, &args.services)?;
         members.retain(|member| !member.is_one_off && project.services.contains_key(&member.service));
@@ -180,7 +180,7 @@ fn remove(node: &Node, flags: &ProjectFlags, args: &Remove) -> Result<i32> {
     let mut members = own()?;
     if args.stop {
         let chosen: Vec<&Member> = members.iter().collect();
-        context::block_on(async { Ok(node.engine().stop_members(&project, &chosen, None, &tell).await?) })?;
+        context::block_on(async { Ok(node.engine().stop_members(&project, &chosen, None, &print_progress).await?) })?;
         members = own()?;
     }
     members.retain(Member::has_ended);
@@ -191,13 +191,13 @@ fn remove(node: &Node, flags: &ProjectFlags, args: &Remove) -> Result<i32> {
     let words = format!("Going to remove {}", members.iter().map(Member::name).collect::<Vec<_>>().join(", "));
     if args.force {
         output::line(words)?;
-    } else if !confirmed(&words)? {
+    } else if !prompt_confirmation(&words)? {
         return Ok(0);
     }
     let how = RemoveContainer { force: args.force, volumes: args.volumes };
     context::block_on(async {
         for member in &members {
-            node.engine().remove_member(&project, member, how, &tell).await?;
+            node.engine().remove_member(&project, member, how, &print_progress).await?;
         }
         Ok(0)
     })
@@ -205,23 +205,23 @@ fn remove(node: &Node, flags: &ProjectFlags, args: &Remove) -> Result<i32> {
 
 /// `compose cp`: from the first container of a service, or into all of them.
 fn copy(node: &Node, flags: &ProjectFlags, args: &Copy) -> Result<i32> {
-    let way = copy::way(&args.source, &args.destination)?;
-    let (Way::Out { from: service, .. } | Way::In { to: service, .. }) = &way;
-    let project = project::of_flags(flags, slice::from_ref(service), false)?;
+    let way = copy::parse_direction(&args.source, &args.destination)?;
+    let (Direction::Out { from: service, .. } | Direction::In { to: service, .. }) = &way;
+    let project = project::load_from_flags(flags, slice::from_ref(service), false)?;
     let mut members = members(node, &project, slice::from_ref(service))?;
     members.retain(|member| !member.is_one_off && args.index.is_none_or(|index| member.number == index));
     match &way {
         _ if members.is_empty() => bail!("no container found for service {service:?}"),
-        Way::Out { .. } => members.truncate(1),
-        Way::In { from, .. } if from == "-" && members.len() > 1 => {
+        Direction::Out { .. } => members.truncate(1),
+        Direction::In { from, .. } if from == "-" && members.len() > 1 => {
             bail!("STDIN can be copied to only one container: select it with --index")
         }
-        Way::In { .. } => {}
+        Direction::In { .. } => {}
     }
     for member in &members {
         let (source, destination) = match &way {
-            Way::Out { path, to, .. } => (format!("{}:{path}", member.name()), to.clone()),
-            Way::In { from, path, .. } => (from.clone(), format!("{}:{path}", member.name())),
+            Direction::Out { path, to, .. } => (format!("{}:{path}", member.name()), to.clone()),
+            Direction::In { from, path, .. } => (from.clone(), format!("{}:{path}", member.name())),
         };
         copy::run(node, &OfContainer { flags: args.flags.clone(), source, destination })?;
     }
@@ -230,7 +230,7 @@ fn copy(node: &Node, flags: &ProjectFlags, args: &Copy) -> Result<i32> {
 
 /// `compose push`: pushes the images of services that have both `build` and `image`.
 fn push(node: &Node, flags: &ProjectFlags, args: &Push) -> Result<i32> {
-    let project = project::of_flags(flags, &args.services, false)?;
+    let project = project::load_from_flags(flags, &args.services, false)?;
     for key in project.selected(&args.services, args.include_deps).map_err(|error| anyhow!(error))? {
         let Some(Service { image: Some(name), build: Some(build), .. }) = project.services.get(key) else {
             eprintln!(" {key}  Skipped");

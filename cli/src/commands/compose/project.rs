@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
-use skep_compose::{Environment, Loaded, Project, Request, complete, is_name, load};
+use skep_compose::{Environment, Loaded, Project, Request, is_valid_project_name, load, load_env_files};
 
 use crate::args::compose::ProjectFlags;
 
@@ -20,7 +20,7 @@ const STDIN: &str = "-";
 
 /// Options for loading a project.
 #[derive(Debug, Default)]
-pub(crate) struct Wanted<'a> {
+pub(crate) struct LoadOptions<'a> {
     pub(crate) files: Vec<PathBuf>,
     pub(crate) directory: Option<&'a str>,
     pub(crate) name: Option<String>,
@@ -37,24 +37,24 @@ pub(crate) struct Wanted<'a> {
 ///
 /// # Errors
 /// No Compose file is found, or one is invalid.
-pub(crate) fn of_flags(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<Project> {
-    let mut environment = variables();
-    let env_files = or_listed(&flags.env_file, &environment, "COMPOSE_ENV_FILES", ",");
+pub(crate) fn load_from_flags(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<Project> {
+    let mut environment = process_environment();
+    let env_files = flag_or_env_list(&flags.env_file, &environment, "COMPOSE_ENV_FILES", ",");
     let given = flags.project_directory.as_deref();
     let complete_beside = |files: &[PathBuf], environment: &mut Environment| -> Result<()> {
         let (directory, env_files) = (directory(files, given)?, absolute(&env_files)?);
-        complete(environment, &directory, &env_files, &read_file).map_err(|error| anyhow!(error))
+        load_env_files(environment, &directory, &env_files, &read_file).map_err(|error| anyhow!(error))
     };
     // An env file can name the Compose files, and their directory can hold another env file.
     complete_beside(&paths(&flags.file), &mut environment)?;
     let separator = variable(&environment, "COMPOSE_PATH_SEPARATOR").unwrap_or_else(|| ":".to_owned());
-    let files = match paths(&or_listed(&flags.file, &environment, "COMPOSE_FILE", &separator)) {
-        files if files.is_empty() => found()?,
+    let files = match paths(&flag_or_env_list(&flags.file, &environment, "COMPOSE_FILE", &separator)) {
+        files if files.is_empty() => find_default_files()?,
         files => files,
     };
     complete_beside(&files, &mut environment)?;
     let name = flags.project_name.clone().or_else(|| variable(&environment, "COMPOSE_PROJECT_NAME"));
-    let wanted = Wanted {
+    let wanted = LoadOptions {
         files,
         directory: given,
         name,
@@ -65,7 +65,7 @@ pub(crate) fn of_flags(flags: &ProjectFlags, services: &[String], is_raw: bool) 
         environment,
     };
     let project = read(wanted)?;
-    match is_name(&project.name) {
+    match is_valid_project_name(&project.name) {
         true => Ok(project),
         false => bail!(
             "invalid project name {:?}: must consist only of lowercase alphanumeric characters, hyphens, and underscores as well \
@@ -76,7 +76,7 @@ pub(crate) fn of_flags(flags: &ProjectFlags, services: &[String], is_raw: bool) 
 }
 
 /// The variables of this process.
-pub(crate) fn variables() -> Environment {
+pub(crate) fn process_environment() -> Environment {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect()
@@ -87,7 +87,7 @@ fn variable(environment: &Environment, name: &str) -> Option<String> {
 }
 
 /// The flag's values, or else the list in an environment variable.
-fn or_listed(given: &[String], environment: &Environment, name: &str, separator: &str) -> Vec<String> {
+fn flag_or_env_list(given: &[String], environment: &Environment, name: &str, separator: &str) -> Vec<String> {
     if !given.is_empty() {
         return given.to_vec();
     }
@@ -124,8 +124,8 @@ fn directory(files: &[PathBuf], given: Option<&str>) -> Result<PathBuf> {
 /// Loads a project, and prints its warnings to stderr.
 ///
 /// # Errors
-/// As [`of_flags`].
-pub(crate) fn read(wanted: Wanted<'_>) -> Result<Project> {
+/// As [`load_from_flags`].
+pub(crate) fn read(wanted: LoadOptions<'_>) -> Result<Project> {
     let directory = directory(&wanted.files, wanted.directory)?;
     let files = wanted.files;
     // It can be read once only.
@@ -158,7 +158,7 @@ pub(crate) fn read(wanted: Wanted<'_>) -> Result<Project> {
 }
 
 /// Finds the default Compose files in the working directory or the nearest ancestor that has one.
-fn found() -> Result<Vec<PathBuf>> {
+fn find_default_files() -> Result<Vec<PathBuf>> {
     let here = std::env::current_dir().context("cannot determine the working directory")?;
     for directory in here.ancestors() {
         let first = |names: [&str; 4]| {
@@ -201,8 +201,8 @@ mod tests {
             project_directory: Some(directory.path().display().to_string()),
             project_name: project_name.map(str::to_owned),
         };
-        let project = of_flags(&flags(None), &[], false).unwrap();
+        let project = load_from_flags(&flags(None), &[], false).unwrap();
         assert_eq!((project.name.as_str(), project.services.len()), ("mine", 2));
-        assert_eq!(of_flags(&flags(Some("other")), &[], false).unwrap().name, "other");
+        assert_eq!(load_from_flags(&flags(Some("other")), &[], false).unwrap().name, "other");
     }
 }

@@ -9,17 +9,17 @@ use skep_compose::Project;
 use skep_engine::containers::CreateContainer;
 use skep_engine::containers::mounts::{as_bind, to_docker};
 use skep_engine::docker::create::{HostConfig, RestartPolicy};
-use skep_engine::services::edit::overridden;
+use skep_engine::services::edit::dedup_env;
 use skep_runtime::Attach;
 
-use super::images::{self, Fresh};
-use super::{running, tell};
+use super::images::{self, ImageOptions};
+use super::{find_running_member, print_progress};
 use crate::args::compose::{Exec, Run};
 use crate::args::container::{Exec as OfContainer, ExecFlags};
 use crate::commands::container;
 use crate::commands::container::lifecycle::warn;
-use crate::commands::container::request::published;
-use crate::commands::container::run::release;
+use crate::commands::container::request::parse_port_bindings;
+use crate::commands::container::run::release_leases;
 use crate::context::{self, Node};
 use crate::failure;
 use crate::format::output;
@@ -36,7 +36,7 @@ pub(super) fn exec(node: &Node, project: &Project, args: Exec) -> Result<i32> {
     let mut words = args.words;
     let service = words.first().cloned().unwrap_or_default();
     let members = node.engine().project_members(&project.name)?;
-    let member = running(&members, &service, Some(args.index))?;
+    let member = find_running_member(&members, &service, Some(args.index))?;
     if let Some(first) = words.first_mut() {
         first.clone_from(&member.container.id);
     }
@@ -60,13 +60,13 @@ pub(super) fn run(node: &Node, project: &Project, args: Run) -> Result<i32> {
     }
     let service = args.words.first().cloned().unwrap_or_default();
     let services = project.selected(std::slice::from_ref(&service), !args.no_deps).map_err(|error| anyhow!(error))?;
-    images::have(node, project, &services, &Fresh { builds: args.build, ..Fresh::default() })?;
+    images::ensure_images(node, project, &services, &ImageOptions { builds: args.build, ..ImageOptions::default() })?;
     let streams = Attach { stdin: !args.detach, stdout: !args.detach, stderr: !args.detach };
     let made = context::block_on(async {
         let engine = node.engine();
-        engine.prepare_one_off(project, &service, args.no_deps, &tell).await?;
+        engine.prepare_one_off(project, &service, args.no_deps, &print_progress).await?;
         let mut request = engine.one_off_container(project, &service, args.service_ports)?;
-        change(&mut request, &args, project, &service)?;
+        apply_run_flags(&mut request, &args, project, &service)?;
         Ok(engine.create_one_off(project, &service, request).await?)
     })?;
     warn(&made.warnings);
@@ -76,14 +76,15 @@ pub(super) fn run(node: &Node, project: &Project, args: Run) -> Result<i32> {
         output::line(&made.id)?;
         return Ok(0);
     }
-    let signals = Signals::hold()?;
-    let session =
-        runtime.start_attached(&made.id, streams).map_err(|error| failure::of_run("compose run", &error.into()))?;
+    let signals = Signals::block()?;
+    let session = runtime
+        .start_attached(&made.id, streams)
+        .map_err(|error| failure::run_failure("compose run", &error.into()))?;
     let options = terminal::Options { detach_keys: None, forward: Forward::Always };
-    match terminal::attend(session, signals, &options)? {
+    match terminal::relay_session(session, signals, &options)? {
         End::Exited(code) => {
             if args.rm {
-                release(node, &leases)?;
+                release_leases(node, &leases)?;
             }
             Ok(code)
         }
@@ -93,7 +94,7 @@ pub(super) fn run(node: &Node, project: &Project, args: Run) -> Result<i32> {
 }
 
 /// Overrides the service's settings with the flags of `compose run`.
-fn change(request: &mut CreateContainer, args: &Run, project: &Project, service: &str) -> Result<()> {
+fn apply_run_flags(request: &mut CreateContainer, args: &Run, project: &Project, service: &str) -> Result<()> {
     let name = || format!("{}-{service}-run-{}", project.name, names::short_id(&names::random_id()));
     request.name = Some(args.name.clone().unwrap_or_else(name));
     let config = &mut request.body.config;
@@ -106,7 +107,7 @@ fn change(request: &mut CreateContainer, args: &Run, project: &Project, service:
     let given = env::merged(&args.environment.env_file, &args.environment.env).map_err(Error::msg)?;
     // A variable without a value keeps the service's value.
     let given = given.into_iter().filter(|variable| variable.contains('='));
-    config.env = Some(overridden(config.env.take().into_iter().flatten().chain(given)));
+    config.env = Some(dedup_env(config.env.take().into_iter().flatten().chain(given)));
     config.user = args.user.clone().unwrap_or_else(|| config.user.clone());
     config.working_dir = args.workdir.clone().unwrap_or_else(|| config.working_dir.clone());
     let attached = !args.detach;
@@ -116,19 +117,19 @@ fn change(request: &mut CreateContainer, args: &Run, project: &Project, service:
     let host = request.body.host_config.get_or_insert_default();
     (host.auto_remove, host.restart_policy) = (args.rm, RestartPolicy::default());
     if !args.publish.is_empty() {
-        host.port_bindings = Some(published(&args.publish)?);
+        host.port_bindings = Some(parse_port_bindings(&args.publish)?);
     }
-    args.volume.iter().try_for_each(|text| mount_over(host, project, text))
+    args.volume.iter().try_for_each(|text| override_mount(host, project, text))
 }
 
 /// Adds a `--volume` mount, replacing the service's mount at the same target.
-fn mount_over(host: &mut HostConfig, project: &Project, text: &str) -> Result<()> {
-    let mut asked = mount::short(text).map_err(Error::msg)?;
+fn override_mount(host: &mut HostConfig, project: &Project, text: &str) -> Result<()> {
+    let mut asked = mount::parse_volume(text).map_err(Error::msg)?;
     if let Some(volume) = project.volumes.get(&asked.source) {
         asked.source.clone_from(&volume.name);
     }
     let binds = host.binds.get_or_insert_default().get_or_insert_default();
-    binds.retain(|bind| !mount::short(bind).is_ok_and(|other| same_place(&other.target, &asked.target)));
+    binds.retain(|bind| !mount::parse_volume(bind).is_ok_and(|other| same_place(&other.target, &asked.target)));
     let mounts = host.mounts.get_or_insert_default();
     mounts.retain(|mount| !same_place(&mount.target, &asked.target));
     match as_bind(&asked) {
@@ -149,7 +150,7 @@ mod tests {
     fn a_volume_takes_the_place_of_what_is_there() {
         let binds = |texts: &[&str]| Some(Some(texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>()));
         let mut host = HostConfig { binds: binds(&["/a:/x:z", "/b:/y:z"]), ..HostConfig::default() };
-        mount_over(&mut host, &project("image: app"), "/c:/x").unwrap();
+        override_mount(&mut host, &project("image: app"), "/c:/x").unwrap();
         assert_eq!(host.binds, binds(&["/b:/y:z", "/c:/x"]));
     }
 }

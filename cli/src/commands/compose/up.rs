@@ -11,10 +11,10 @@ use skep_engine::compose::{Member, Recreate, Up};
 use skep_engine::streams::WaitCondition;
 use skep_runtime::LogOptions;
 
-use super::images::{self, Fresh};
-use super::logs::{Names, merged};
+use super::images::{self, ImageOptions};
+use super::logs::{LogPrinter, merge_logs};
+use super::print_progress;
 use super::project::warn;
-use super::tell;
 use crate::args::compose::{Create, Up as Flags};
 use crate::context::{self, Node};
 use crate::format::output;
@@ -29,7 +29,7 @@ pub(super) fn run(node: &Node, project: &Project, args: &Flags) -> Result<i32> {
     if args.create.force_recreate && args.create.no_recreate {
         bail!("--force-recreate and --no-recreate are incompatible");
     }
-    let how = how(args);
+    let how = up_options(args);
     warn(&node.engine().check_project(project)?);
     let services = project.selected(&how.services, !how.is_alone).map_err(|error| anyhow!(error))?;
     let unknown = args.exit_code_from.as_ref().filter(|name| !services.contains(&name.as_str()));
@@ -37,19 +37,19 @@ pub(super) fn run(node: &Node, project: &Project, args: &Flags) -> Result<i32> {
         bail!("no such service: {name}");
     }
     let Create { build, pull, quiet_pull, .. } = &args.create;
-    let fresh = Fresh { builds: *build, pull: pull.as_deref(), is_quiet: *quiet_pull };
-    images::have(node, project, &services, &fresh)?;
+    let fresh = ImageOptions { builds: *build, pull: pull.as_deref(), is_quiet: *quiet_pull };
+    images::ensure_images(node, project, &services, &fresh)?;
     let since = Timestamp::now();
     context::block_on(async {
-        let members = node.engine().compose_up(project, &how, &tell).await?;
+        let members = node.engine().compose_up(project, &how, &print_progress).await?;
         if is_detached {
             return Ok(0);
         }
-        attended(node.engine(), project, members, since, args).await
+        run_attached(node.engine(), project, members, since, args).await
     })
 }
 
-fn how(args: &Flags) -> Up {
+fn up_options(args: &Flags) -> Up {
     let create = &args.create;
     Up {
         services: create.services.clone(),
@@ -68,7 +68,7 @@ fn how(args: &Flags) -> Up {
 }
 
 /// Streams the containers' logs until they exit or the user interrupts.
-async fn attended(
+async fn run_attached(
     engine: &Engine,
     project: &Project,
     members: Vec<Member>,
@@ -78,8 +78,8 @@ async fn attended(
     let options = LogOptions { follow: true, since: Some(since), ..LogOptions::default() };
     let is_heard = |member: &&Member| project.services.get(&member.service).is_none_or(|own| own.attach != Some(false));
     let heard: Vec<Member> = members.iter().filter(is_heard).cloned().collect();
-    let names = Names::new(&heard, &args.lines);
-    let mut said = merged(engine, &heard, options).await?;
+    let names = LogPrinter::new(&heard, &args.lines);
+    let mut said = merge_logs(engine, &heard, options).await?;
     let mut ends = FuturesUnordered::new();
     for member in &members {
         let end = engine.wait(&member.container.id, WaitCondition::NotRunning).await?;
@@ -110,7 +110,7 @@ async fn attended(
                 if is_meant(member) {
                     code = Some(ended);
                 }
-                if aborts && (is_meant(member) || !is_step(project, &member.service)) {
+                if aborts && (is_meant(member) || !is_completion_dependency(project, &member.service)) {
                     break;
                 }
             }
@@ -138,13 +138,13 @@ async fn attended(
 async fn stop(engine: &Engine, project: &Project, members: &[Member], timeout: Option<i64>) -> Result<()> {
     let members: Vec<&Member> = members.iter().collect();
     tokio::select! {
-        stopped = engine.stop_members(project, &members, timeout, &tell) => Ok(stopped?),
-        _ = tokio::signal::ctrl_c() => Ok(engine.kill_members(&members, "KILL", &tell).await?),
+        stopped = engine.stop_members(project, &members, timeout, &print_progress) => Ok(stopped?),
+        _ = tokio::signal::ctrl_c() => Ok(engine.kill_members(&members, "KILL", &print_progress).await?),
     }
 }
 
 /// Whether other services wait for this one to complete, in which case its exit does not abort the project.
-fn is_step(project: &Project, service: &str) -> bool {
+fn is_completion_dependency(project: &Project, service: &str) -> bool {
     let mut needed = project.services.values().filter_map(|other| other.depends_on.get(service));
     needed.any(|dependency| dependency.condition == Condition::Completed)
 }

@@ -19,9 +19,9 @@ pub(crate) fn run(node: &Node, args: &Args) -> Result<i32> {
         _ => bail!("You cannot attach to a stopped container, start it first"),
     }
     let attach = Attach { stdin: record.config.stdin_open && !args.flags.no_stdin, stdout: true, stderr: true };
-    let signals = Signals::hold()?;
+    let signals = Signals::block()?;
     let session = runtime.attach(&args.container, attach)?;
-    Ok(exit_code(terminal::attend(session, signals, &options(&args.flags))?))
+    Ok(exit_code(terminal::relay_session(session, signals, &options(&args.flags))?))
 }
 
 /// Converts the flags to terminal options.

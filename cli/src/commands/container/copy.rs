@@ -14,9 +14,9 @@ use crate::context::Node;
 pub(crate) fn run(node: &Node, args: &Copy) -> Result<i32> {
     let runtime = node.runtime()?;
     let (mut reader, mut writer) = archive_pipe()?;
-    let way = way(&args.source, &args.destination)?;
+    let way = parse_direction(&args.source, &args.destination)?;
     let (theirs, ours) = match way.clone() {
-        Way::Out { from, path, to } => thread::scope(|scope| {
+        Direction::Out { from, path, to } => thread::scope(|scope| {
             let theirs = thread::Builder::new().spawn_scoped(scope, move || {
                 let mut writer = writer;
                 runtime.copy_out(&from, &path, args.flags.follow_link, &mut writer)
@@ -24,7 +24,7 @@ pub(crate) fn run(node: &Node, args: &Copy) -> Result<i32> {
             let ours = receive(&to, &args.flags, reader);
             io::Result::Ok((theirs.join(), ours))
         }),
-        Way::In { from, to, path } => thread::scope(|scope| {
+        Direction::In { from, to, path } => thread::scope(|scope| {
             let placement = if from == "-" { Placement::Within } else { Placement::Onto };
             let theirs = thread::Builder::new().spawn_scoped(scope, move || {
                 let copied = runtime.copy_in(&to, &path, placement, Owner::OfArchive, &mut reader);
@@ -48,13 +48,13 @@ pub(crate) fn run(node: &Node, args: &Copy) -> Result<i32> {
             ours?
         }
     };
-    tell(&way, &args.flags, size);
+    print_summary(&way, &args.flags, size);
     Ok(0)
 }
 
 /// The direction and endpoints of a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum Direction {
     /// To this machine, or to standard output (`-`).
     Out {
         /// A container or a task.
@@ -79,16 +79,16 @@ pub(crate) enum Way {
 ///
 /// # Errors
 /// Both are, or neither.
-pub(crate) fn way(source: &str, destination: &str) -> Result<Way> {
-    match (inside(source), inside(destination)) {
-        (Some((from, path)), None) => Ok(Way::Out { from, path, to: destination.to_owned() }),
-        (None, Some((to, path))) => Ok(Way::In { from: source.to_owned(), to, path }),
+pub(crate) fn parse_direction(source: &str, destination: &str) -> Result<Direction> {
+    match (split_container_path(source), split_container_path(destination)) {
+        (Some((from, path)), None) => Ok(Direction::Out { from, path, to: destination.to_owned() }),
+        (None, Some((to, path))) => Ok(Direction::In { from: source.to_owned(), to, path }),
         (Some(_), Some(_)) => bail!("copying between containers is not supported"),
         (None, None) => bail!("must specify at least one container source"),
     }
 }
 
-fn inside(place: &str) -> Option<(String, String)> {
+fn split_container_path(place: &str) -> Option<(String, String)> {
     let (name, path) = place.split_once(':')?;
     // `./a:b` and `/a:b` are files of this machine.
     let is_name = !name.is_empty() && !name.starts_with('.') && !name.contains('/');
@@ -100,7 +100,7 @@ fn inside(place: &str) -> Option<(String, String)> {
 /// # Errors
 /// It cannot be written.
 pub(crate) fn receive(to: &str, flags: &CopyFlags, archive: impl Read) -> io::Result<u64> {
-    let mut archive = Counted { inner: archive, bytes: 0 };
+    let mut archive = ByteCounter { inner: archive, bytes: 0 };
     if to == "-" {
         let mut out = io::stdout().lock();
         io::copy(&mut archive, &mut out)?;
@@ -121,7 +121,7 @@ pub(crate) fn receive(to: &str, flags: &CopyFlags, archive: impl Read) -> io::Re
 /// # Errors
 /// The source cannot be read, or the archive cannot be written.
 pub(crate) fn send(from: &str, flags: &CopyFlags, archive: impl Write) -> io::Result<u64> {
-    let mut archive = Counted { inner: archive, bytes: 0 };
+    let mut archive = ByteCounter { inner: archive, bytes: 0 };
     match from {
         "-" => _ = io::copy(&mut io::stdin().lock(), &mut archive)?,
         path => pack_here(path, flags.follow_link, &mut archive)?,
@@ -131,12 +131,12 @@ pub(crate) fn send(from: &str, flags: &CopyFlags, archive: impl Write) -> io::Re
 }
 
 /// Says what was copied, unless an archive went over a standard stream.
-pub(crate) fn tell(way: &Way, flags: &CopyFlags, size: u64) {
+pub(crate) fn print_summary(way: &Direction, flags: &CopyFlags, size: u64) {
     let to = match way {
-        Way::Out { to, .. } if to == "-" => return,
-        Way::In { from, .. } if from == "-" => return,
-        Way::Out { to, .. } => std::path::absolute(to).map_or(to.clone(), |path| path.display().to_string()),
-        Way::In { to, path, .. } => format!("{to}:{path}"),
+        Direction::Out { to, .. } if to == "-" => return,
+        Direction::In { from, .. } if from == "-" => return,
+        Direction::Out { to, .. } => std::path::absolute(to).map_or(to.clone(), |path| path.display().to_string()),
+        Direction::In { to, path, .. } => format!("{to}:{path}"),
     };
     if !flags.quiet {
         eprintln!("Successfully copied {} to {to}", human::size(size as f64, 3));
@@ -144,12 +144,12 @@ pub(crate) fn tell(way: &Way, flags: &CopyFlags, size: u64) {
 }
 
 /// Counts the bytes read or written.
-struct Counted<T> {
+struct ByteCounter<T> {
     inner: T,
     bytes: u64,
 }
 
-impl<T: Read> Read for Counted<T> {
+impl<T: Read> Read for ByteCounter<T> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
         self.bytes += count as u64;
@@ -157,7 +157,7 @@ impl<T: Read> Read for Counted<T> {
     }
 }
 
-impl<T: Write> Write for Counted<T> {
+impl<T: Write> Write for ByteCounter<T> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = self.inner.write(bytes)?;
         self.bytes += count as u64;
@@ -176,11 +176,15 @@ mod tests {
 
     #[test]
     fn the_colon_tells_what_is_in_a_container() {
-        let out = |from: &str, path: &str, to: &str| Way::Out { from: from.into(), path: path.into(), to: to.into() };
-        assert_eq!(way("web:/a:b", ".").unwrap(), out("web", "/a:b", "."));
-        assert_eq!(way("web.1:x", "./a:b").unwrap(), out("web.1", "x", "./a:b"));
-        assert_eq!(way("-", "web:/").unwrap(), Way::In { from: "-".into(), to: "web".into(), path: "/".into() });
-        way("a:/", "b:/").unwrap_err();
-        way("a", "/b:c").unwrap_err();
+        let out =
+            |from: &str, path: &str, to: &str| Direction::Out { from: from.into(), path: path.into(), to: to.into() };
+        assert_eq!(parse_direction("web:/a:b", ".").unwrap(), out("web", "/a:b", "."));
+        assert_eq!(parse_direction("web.1:x", "./a:b").unwrap(), out("web.1", "x", "./a:b"));
+        assert_eq!(
+            parse_direction("-", "web:/").unwrap(),
+            Direction::In { from: "-".into(), to: "web".into(), path: "/".into() }
+        );
+        parse_direction("a:/", "b:/").unwrap_err();
+        parse_direction("a", "/b:c").unwrap_err();
     }
 }

@@ -16,11 +16,11 @@ pub(crate) fn run(node: &Node, args: Exec) -> Result<i32> {
     let options = options(&args.flags, words.collect())?;
     let outcome = match args.flags.detach {
         true => node.runtime()?.exec_detached(&container, &options).map(|()| 0).map_err(anyhow::Error::from),
-        false => attended(node, &container, &options, args.flags.detach_keys),
+        false => exec_attached(node, &container, &options, args.flags.detach_keys),
     };
     outcome.map_err(|error| {
         let code = error.downcast_ref::<skep_runtime::Error>().map(skep_runtime::Error::exit_code);
-        refusal(&error, code)
+        exec_failure(&error, code)
     })
 }
 
@@ -48,18 +48,18 @@ pub(crate) fn options(flags: &ExecFlags, words: Vec<String>) -> Result<ExecOptio
 }
 
 /// The error for a command that could not be run; `code` is the underlying error's exit code.
-pub(crate) fn refusal(error: &anyhow::Error, code: Option<i32>) -> anyhow::Error {
+pub(crate) fn exec_failure(error: &anyhow::Error, code: Option<i32>) -> anyhow::Error {
     // The Docker CLI exits with 1 for engine errors, such as an unknown container.
     let code = code.filter(|code| *code != 125).unwrap_or(1);
     Failure { message: format!("Error: {}", failure::chain(error)), code }.into()
 }
 
-fn attended(node: &Node, container: &str, options: &ExecOptions, detach_keys: Option<Vec<u8>>) -> Result<i32> {
+fn exec_attached(node: &Node, container: &str, options: &ExecOptions, detach_keys: Option<Vec<u8>>) -> Result<i32> {
     let runtime = node.runtime()?;
-    let signals = Signals::hold()?;
+    let signals = Signals::block()?;
     let session = runtime.exec(container, options)?;
     let options = terminal::Options { detach_keys, forward: Forward::Always };
-    Ok(exit_code(terminal::attend(session, signals, &options)?))
+    Ok(exit_code(terminal::relay_session(session, signals, &options)?))
 }
 
 /// The exit code of a client whose program was executed.

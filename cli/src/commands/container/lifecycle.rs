@@ -6,10 +6,10 @@ use skep_engine::ErrorKind;
 use skep_engine::containers::RemoveContainer;
 use skep_runtime::{Attach, StopOptions};
 
-use super::run::release;
+use super::run::release_leases;
 use crate::args::container::{Kill, Names, Remove, Rename, Start, Stop};
 use crate::context::Node;
-use crate::failure::{self, each, each_at_once};
+use crate::failure::{self, for_each_name, for_each_name_parallel};
 use crate::parse::options;
 use crate::terminal::{self, End, Forward, Signals};
 
@@ -17,7 +17,7 @@ use crate::terminal::{self, End, Forward, Signals};
 pub(crate) fn start(node: &Node, args: &Start) -> Result<i32> {
     let runtime = node.runtime()?;
     if !args.attach && !args.interactive {
-        return each(&args.containers, |name| {
+        return for_each_name(&args.containers, |name| {
             warn(&node.engine().start_container(name)?);
             Ok(name.to_owned())
         });
@@ -27,11 +27,11 @@ pub(crate) fn start(node: &Node, args: &Start) -> Result<i32> {
     };
     let (record, _) = runtime.record(name)?;
     let attach = Attach { stdin: args.interactive && record.config.stdin_open, stdout: true, stderr: true };
-    let signals = Signals::hold()?;
+    let signals = Signals::block()?;
     let session = runtime.start_attached(name, attach)?;
     warn(session.warnings());
     let options = terminal::Options { detach_keys: args.detach_keys.clone(), forward: Forward::UnlessRaw };
-    Ok(match terminal::attend(session, signals, &options)? {
+    Ok(match terminal::relay_session(session, signals, &options)? {
         End::Exited(code) => code,
         End::Left => 0,
         End::Signalled(signal) => 128 + signal,
@@ -56,7 +56,7 @@ fn stop_options(args: &Stop) -> Result<StopOptions> {
 pub(crate) fn stop(node: &Node, args: &Stop) -> Result<i32> {
     node.runtime()?;
     let options = stop_options(args)?;
-    each_at_once(&args.containers, &|name| {
+    for_each_name_parallel(&args.containers, &|name| {
         node.engine().stop_container(name, &options)?;
         Ok(name.to_owned())
     })
@@ -66,7 +66,7 @@ pub(crate) fn stop(node: &Node, args: &Stop) -> Result<i32> {
 pub(crate) fn restart(node: &Node, args: &Stop) -> Result<i32> {
     node.runtime()?;
     let options = stop_options(args)?;
-    each(&args.containers, |name| {
+    for_each_name(&args.containers, |name| {
         warn(&node.engine().restart_container(name, &options)?);
         Ok(name.to_owned())
     })
@@ -76,7 +76,7 @@ pub(crate) fn restart(node: &Node, args: &Stop) -> Result<i32> {
 pub(crate) fn kill(node: &Node, args: &Kill) -> Result<i32> {
     node.runtime()?;
     signal::parse(&args.signal)?;
-    each_at_once(&args.containers, &|name| {
+    for_each_name_parallel(&args.containers, &|name| {
         node.engine().kill_container(name, &args.signal)?;
         Ok(name.to_owned())
     })
@@ -86,13 +86,13 @@ pub(crate) fn kill(node: &Node, args: &Kill) -> Result<i32> {
 pub(crate) fn remove(node: &Node, args: &Remove) -> Result<i32> {
     node.runtime()?;
     if args.link {
-        return each_at_once(&args.containers, &|name| {
+        return for_each_name_parallel(&args.containers, &|name| {
             node.engine().remove_link(name)?;
             Ok(name.to_owned())
         });
     }
     let how = RemoveContainer { force: args.force, volumes: args.volumes };
-    each_at_once(&args.containers, &|name| match remove_one(node, name, how) {
+    for_each_name_parallel(&args.containers, &|name| match remove_one(node, name, how) {
         Ok(()) => Ok(name.to_owned()),
         Err(error) if args.force && failure::kind(&error) == Some(ErrorKind::NotFound) => {
             // As in Docker: print the error but succeed, since the container is gone.
@@ -105,13 +105,13 @@ pub(crate) fn remove(node: &Node, args: &Remove) -> Result<i32> {
 
 fn remove_one(node: &Node, name: &str, how: RemoveContainer) -> Result<()> {
     let lent = node.engine().begin_removal(name, how)?;
-    release(node, &lent)
+    release_leases(node, &lent)
 }
 
 /// `pause`
 pub(crate) fn pause(node: &Node, args: &Names) -> Result<i32> {
     node.runtime()?;
-    each_at_once(&args.containers, &|name| {
+    for_each_name_parallel(&args.containers, &|name| {
         node.engine().pause_container(name)?;
         Ok(name.to_owned())
     })
@@ -120,7 +120,7 @@ pub(crate) fn pause(node: &Node, args: &Names) -> Result<i32> {
 /// `unpause`
 pub(crate) fn unpause(node: &Node, args: &Names) -> Result<i32> {
     node.runtime()?;
-    each_at_once(&args.containers, &|name| {
+    for_each_name_parallel(&args.containers, &|name| {
         node.engine().unpause_container(name)?;
         Ok(name.to_owned())
     })
@@ -139,5 +139,5 @@ pub(crate) fn rename(node: &Node, args: &Rename) -> Result<i32> {
 /// `wait`
 pub(crate) fn wait(node: &Node, args: &Names) -> Result<i32> {
     node.runtime()?;
-    each(&args.containers, |name| Ok(node.engine().wait_container(name)?.to_string()))
+    for_each_name(&args.containers, |name| Ok(node.engine().wait_container(name)?.to_string()))
 }

@@ -8,7 +8,7 @@ use skep_engine::docker::container::{MountPoint, Port, Summary};
 use skep_image::Platform;
 
 use crate::args::container::List as Flags;
-use crate::commands::container::port::published_at;
+use crate::commands::container::port::published_address;
 use crate::context::Node;
 use crate::format::output::{self, Column, List};
 use crate::format::{human, table};
@@ -34,7 +34,7 @@ pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
     // A template that uses `.Size` implies `--size`.
     let size = args.size || args.list.format.as_ref().is_some_and(|format| format.contains(".Size"));
     let brief = args.list.format.is_none();
-    let request = ListContainers { all: args.all, limit, size, brief, filters: filter::all(&args.list.filter) };
+    let request = ListContainers { all: args.all, limit, size, brief, filters: filter::to_filters(&args.list.filter) };
     let containers = node.engine().list_containers(&request)?;
     let now = Timestamp::now();
     let rows = containers.iter();
@@ -82,11 +82,11 @@ fn cells(container: &Summary, now: Timestamp, no_trunc: bool) -> [String; COLUMN
     let names: Vec<&str> = names.filter(|name| no_trunc || !name.contains('/')).collect();
     [
         id(container, no_trunc),
-        image(&container.image, no_trunc),
-        human::quote(&cut(&container.command, 20, no_trunc)),
+        format_image_name(&container.image, no_trunc),
+        human::quote(&truncate_cell(&container.command, 20, no_trunc)),
         human::ago(created(container), now),
         container.status.clone(),
-        ports(&container.ports),
+        format_ports(&container.ports),
         names.join(","),
     ]
 }
@@ -94,7 +94,8 @@ fn cells(container: &Summary, now: Timestamp, no_trunc: bool) -> [String; COLUMN
 /// A container's row, with all fields that templates can use.
 pub(crate) fn row(container: &Summary, now: Timestamp, no_trunc: bool) -> Value {
     let labels: Vec<String> = container.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    let mounts: Vec<String> = container.mounts.iter().map(|mount| cut(mount_name(mount), 15, no_trunc)).collect();
+    let mounts: Vec<String> =
+        container.mounts.iter().map(|mount| truncate_cell(mount_name(mount), 15, no_trunc)).collect();
     let networks: Vec<&str> = container.network_settings.networks.names().collect();
     let mut row: Value = COLUMNS.map(|(_, field)| field).into_iter().zip(cells(container, now, no_trunc)).collect();
     for (field, value) in [
@@ -118,7 +119,7 @@ fn created(container: &Summary) -> Timestamp {
     Timestamp::from_second(container.created).unwrap_or_default()
 }
 
-fn cut(text: &str, limit: usize, no_trunc: bool) -> String {
+fn truncate_cell(text: &str, limit: usize, no_trunc: bool) -> String {
     if no_trunc { text.to_owned() } else { human::ellipsis(text, limit) }
 }
 
@@ -142,7 +143,7 @@ fn mount_name(mount: &MountPoint) -> &str {
 }
 
 /// An image as the user named it; an id is shortened, a digest is left out.
-fn image(name: &str, whole: bool) -> String {
+fn format_image_name(name: &str, whole: bool) -> String {
     if whole {
         return name.to_owned();
     }
@@ -156,10 +157,10 @@ fn image(name: &str, whole: bool) -> String {
 }
 
 /// `0.0.0.0:8080->80/tcp, 443/tcp`
-fn ports(ports: &[Port]) -> String {
+fn format_ports(ports: &[Port]) -> String {
     let shown: Vec<String> = ports
         .iter()
-        .map(|port| match published_at(port) {
+        .map(|port| match published_address(port) {
             Some(address) => format!("{address}->{}/{}", port.private_port, port.kind),
             None => format!("{}/{}", port.private_port, port.kind),
         })
@@ -176,7 +177,7 @@ mod tests {
         let exposed = Port { private_port: 443, kind: "tcp".to_owned(), ..Port::default() };
         let bound =
             Port { ip: Some("0.0.0.0".to_owned()), private_port: 80, public_port: Some(8080), kind: "tcp".to_owned() };
-        assert_eq!(ports(&[exposed, bound]), "443/tcp, 0.0.0.0:8080->80/tcp");
+        assert_eq!(format_ports(&[exposed, bound]), "443/tcp, 0.0.0.0:8080->80/tcp");
     }
 
     #[test]
@@ -188,8 +189,8 @@ mod tests {
 
     #[test]
     fn hides_digests() {
-        assert_eq!(image("nginx:latest@sha256:ab", false), "nginx:latest");
-        assert_eq!(image("sha256:0123456789abcdef", false), "0123456789ab");
-        assert_eq!(image("localhost:5000/x@sha256:ab", false), "localhost:5000/x@sha256:ab");
+        assert_eq!(format_image_name("nginx:latest@sha256:ab", false), "nginx:latest");
+        assert_eq!(format_image_name("sha256:0123456789abcdef", false), "0123456789ab");
+        assert_eq!(format_image_name("localhost:5000/x@sha256:ab", false), "localhost:5000/x@sha256:ab");
     }
 }

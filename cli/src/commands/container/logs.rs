@@ -5,7 +5,7 @@ use std::io::Write;
 use anyhow::{Result, bail};
 use jiff::Timestamp;
 use skep_engine::log_details::{escaped, prefix};
-use skep_engine::time::moment;
+use skep_engine::time::parse_time_arg;
 use skep_runtime::{LogOptions, LogStream};
 
 use crate::args::container::Logs;
@@ -18,9 +18,9 @@ pub(crate) fn run(node: &Node, args: &Logs) -> Result<i32> {
     let now = Timestamp::now();
     let options = LogOptions {
         follow: args.follow,
-        since: args.since.as_deref().map(|text| moment(text, now)).transpose()?,
-        until: args.until.as_deref().map(|text| moment(text, now)).transpose()?,
-        tail: tail(&args.tail)?.map(|lines| usize::try_from(lines).unwrap_or(usize::MAX)),
+        since: args.since.as_deref().map(|text| parse_time_arg(text, now)).transpose()?,
+        until: args.until.as_deref().map(|text| parse_time_arg(text, now)).transpose()?,
+        tail: parse_tail(&args.tail)?.map(|lines| usize::try_from(lines).unwrap_or(usize::MAX)),
         stdout: true,
         stderr: true,
     };
@@ -51,7 +51,7 @@ pub(crate) fn run(node: &Node, args: &Logs) -> Result<i32> {
 ///
 /// # Errors
 /// The write failed.
-pub(crate) fn write(stream: LogStream, before: &str, said: &[u8]) -> Result<bool> {
+pub(crate) fn write_prefixed_line(stream: LogStream, before: &str, said: &[u8]) -> Result<bool> {
     let mut line = before.as_bytes().to_vec();
     line.extend(said);
     if !line.ends_with(b"\n") {
@@ -68,7 +68,7 @@ pub(crate) fn write(stream: LogStream, before: &str, said: &[u8]) -> Result<bool
 }
 
 /// `--tail`: a number, or all.
-pub(crate) fn tail(text: &str) -> Result<Option<u64>> {
+pub(crate) fn parse_tail(text: &str) -> Result<Option<u64>> {
     match text {
         "all" => Ok(None),
         number if number.starts_with('-') => Ok(None),
@@ -86,8 +86,8 @@ mod tests {
 
     #[test]
     fn reads_tails() {
-        assert_eq!(tail("5").unwrap(), Some(5));
-        assert_eq!(tail("all").unwrap(), None);
-        assert!(tail("x").is_err());
+        assert_eq!(parse_tail("5").unwrap(), Some(5));
+        assert_eq!(parse_tail("all").unwrap(), None);
+        assert!(parse_tail("x").is_err());
     }
 }

@@ -8,7 +8,7 @@ use crate::context::Node;
 use crate::format::output;
 
 /// Where a port is reached on the host, if it is published: an IPv6 address is in brackets.
-pub(crate) fn published_at(port: &Port) -> Option<String> {
+pub(crate) fn published_address(port: &Port) -> Option<String> {
     let (address, public) = (port.ip.as_ref()?, port.public_port?);
     Some(if address.contains(':') { format!("[{address}]:{public}") } else { format!("{address}:{public}") })
 }
@@ -16,7 +16,7 @@ pub(crate) fn published_at(port: &Port) -> Option<String> {
 /// `port`
 pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
     let ports = node.engine().container_ports(&args.container)?;
-    let host = |port: &Port| published_at(port).unwrap_or_default();
+    let host = |port: &Port| published_address(port).unwrap_or_default();
     let Some(wanted) = &args.port else {
         for port in &ports {
             output::line(format!("{}/{} -> {}", port.private_port, port.kind, host(port)))?;

@@ -12,9 +12,9 @@ use crate::parse::filter;
 
 /// `container prune`
 pub(crate) fn run(node: &Node, args: &Prune) -> Result<i32> {
-    let request = PruneContainers { filters: filter::all(&args.filter) };
+    let request = PruneContainers { filters: filter::to_filters(&args.filter) };
     request.check()?;
-    if !args.force && !confirmed("WARNING! This will remove all stopped containers.")? {
+    if !args.force && !prompt_confirmation("WARNING! This will remove all stopped containers.")? {
         return Ok(0);
     }
     let pruned = node.engine().prune_containers(&request)?;
@@ -23,7 +23,7 @@ pub(crate) fn run(node: &Node, args: &Prune) -> Result<i32> {
 }
 
 /// Prompts for confirmation, as Docker does. No input counts as no.
-pub(crate) fn confirmed(warning: &str) -> Result<bool> {
+pub(crate) fn prompt_confirmation(warning: &str) -> Result<bool> {
     print!("{warning}\nAre you sure you want to continue? [y/N] ");
     std::io::stdout().flush()?;
     let mut answer = String::new();
@@ -37,12 +37,12 @@ pub(crate) fn confirmed(warning: &str) -> Result<bool> {
 
 /// Prints the removed objects and the reclaimed space.
 pub(crate) fn report(title: &str, removed: &[String], bytes: u64) -> Result<()> {
-    list(title, removed)?;
-    total(bytes)
+    print_removed(title, removed)?;
+    print_reclaimed_space(bytes)
 }
 
 /// Prints the removed objects.
-pub(crate) fn list(title: &str, removed: &[String]) -> Result<()> {
+pub(crate) fn print_removed(title: &str, removed: &[String]) -> Result<()> {
     match removed.is_empty() {
         true => Ok(()),
         false => output::print(&format!("{title}\n{}\n\n", removed.join("\n"))),
@@ -50,6 +50,6 @@ pub(crate) fn list(title: &str, removed: &[String]) -> Result<()> {
 }
 
 /// Prints the reclaimed space.
-pub(crate) fn total(bytes: u64) -> Result<()> {
+pub(crate) fn print_reclaimed_space(bytes: u64) -> Result<()> {
     output::line(format!("Total reclaimed space: {}", human::size(bytes as f64, 4)))
 }

@@ -18,7 +18,7 @@ use crate::args::container::{ContainerFlags, CpuFlags, MemoryFlags};
 use crate::parse::network::NetworkSpec;
 use crate::parse::{env, mount, options, port};
 
-fn said<T>(result: Result<T, String>) -> Result<T> {
+fn into_anyhow<T>(result: Result<T, String>) -> Result<T> {
     result.map_err(|error| anyhow!(error))
 }
 
@@ -30,14 +30,14 @@ pub(crate) fn from_flags(
     terminal: Option<(u16, u16)>,
 ) -> Result<CreateContainer> {
     let (image, cmd) = words.split_first().ok_or_else(|| anyhow!("no image given"))?;
-    let restart = said(options::restart(flags.restart.as_deref().unwrap_or_default()))?;
+    let restart = into_anyhow(options::restart(flags.restart.as_deref().unwrap_or_default()))?;
     if flags.rm && restart.name != "no" {
         bail!("conflicting options: cannot specify both --restart and --rm");
     }
     let name = flags.name.as_deref().filter(|name| !name.is_empty()).map(options::container_name).transpose();
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
     let (network_mode, endpoints) = networks(flags)?;
-    let Mounts { binds, volumes, mounts, tmpfs } = said(mounts(flags))?;
+    let Mounts { binds, volumes, mounts, tmpfs } = into_anyhow(mounts(flags))?;
     let config = Config {
         hostname: text(&flags.hostname),
         domainname: text(&flags.domainname),
@@ -45,13 +45,13 @@ pub(crate) fn from_flags(
         attach_stdin: streams.stdin,
         attach_stdout: streams.stdout,
         attach_stderr: streams.stderr,
-        exposed_ports: Some(exposed(&flags.expose)?),
+        exposed_ports: Some(parse_exposed_ports(&flags.expose)?),
         tty: flags.tty,
         open_stdin: flags.interactive,
         stdin_once: flags.interactive && streams.stdin,
-        env: Some(said(env::merged(&flags.environment.env_file, &flags.environment.env))?),
+        env: Some(into_anyhow(env::merged(&flags.environment.env_file, &flags.environment.env))?),
         cmd: Some(cmd.to_vec()),
-        healthcheck: said(flags.health.spec())?.map(health_config),
+        healthcheck: into_anyhow(flags.health.spec())?.map(health_config),
         image: image.clone(),
         volumes: Some(volumes),
         working_dir: text(&flags.workdir),
@@ -59,7 +59,7 @@ pub(crate) fn from_flags(
             true => Vec::new(),
             false => vec![program.clone()],
         }),
-        labels: Some(said(env::labels(&flags.label_file, &flags.label))?),
+        labels: Some(into_anyhow(env::labels(&flags.label_file, &flags.label))?),
         stop_signal: flags.stop_signal.clone(),
         stop_timeout: flags.stop_timeout,
         ..Config::default()
@@ -78,10 +78,15 @@ pub(crate) fn from_flags(
         networking_config: Some(NetworkingConfig { endpoints_config: Some(endpoints) }),
         ..CreateRequest::default()
     };
-    Ok(CreateContainer { name: said(name)?, platform: flags.platform.clone(), body, ..CreateContainer::default() })
+    Ok(CreateContainer {
+        name: into_anyhow(name)?,
+        platform: flags.platform.clone(),
+        body,
+        ..CreateContainer::default()
+    })
 }
 
-fn some<T: Clone>(list: &[T]) -> Maybe<Vec<T>> {
+fn present_list<T: Clone>(list: &[T]) -> Maybe<Vec<T>> {
     Some(Some(list.to_vec()))
 }
 
@@ -91,19 +96,19 @@ fn host_config(flags: &ContainerFlags) -> Result<HostConfig> {
             kind: flags.log_driver.clone().unwrap_or_default(),
             config: Some(env::pairs(&flags.log_opt)),
         },
-        port_bindings: Some(published(&flags.publish)?),
+        port_bindings: Some(parse_port_bindings(&flags.publish)?),
         auto_remove: flags.rm,
-        volumes_from: some(&flags.volumes_from),
-        cap_add: some(&flags.cap_add),
-        cap_drop: some(&flags.cap_drop),
+        volumes_from: present_list(&flags.volumes_from),
+        cap_add: present_list(&flags.cap_add),
+        cap_drop: present_list(&flags.cap_drop),
         cgroupns_mode: flags.cgroupns.clone().unwrap_or_default(),
         dns: Some(Some(flags.dns.iter().map(ToString::to_string).collect())),
-        dns_options: some(&flags.dns_option),
-        dns_search: some(&flags.dns_search),
+        dns_options: present_list(&flags.dns_option),
+        dns_search: present_list(&flags.dns_search),
         extra_hosts: Some(Some(flags.add_host.iter().map(|(name, address)| format!("{name}:{address}")).collect())),
-        group_add: some(&flags.group_add),
+        group_add: present_list(&flags.group_add),
         init: flags.init.map(Some),
-        links: some(&flags.link),
+        links: present_list(&flags.link),
         ipc_mode: flags.ipc.clone().unwrap_or_default(),
         isolation: flags.isolation.clone(),
         oom_score_adj: flags.oom_score_adj,
@@ -132,11 +137,11 @@ fn resources(flags: &ContainerFlags) -> Result<Resources> {
     let named = Some(named).filter(|request| request.device_ids.iter().any(|names| !names.is_empty()));
     Ok(Resources {
         blkio_weight: flags.blkio_weight,
-        blkio_weight_device: some(&flags.block_devices.blkio_weight_device),
-        blkio_device_read_bps: some(&flags.block_devices.device_read_bps),
-        blkio_device_write_bps: some(&flags.block_devices.device_write_bps),
-        blkio_device_read_iops: some(&flags.block_devices.device_read_iops),
-        blkio_device_write_iops: some(&flags.block_devices.device_write_iops),
+        blkio_weight_device: present_list(&flags.block_devices.blkio_weight_device),
+        blkio_device_read_bps: present_list(&flags.block_devices.device_read_bps),
+        blkio_device_write_bps: present_list(&flags.block_devices.device_write_bps),
+        blkio_device_read_iops: present_list(&flags.block_devices.device_read_iops),
+        blkio_device_write_iops: present_list(&flags.block_devices.device_write_iops),
         memory_swappiness: flags.memory_swappiness.map(Some),
         devices: Some(Some(paths.into_iter().map(|text| device(text)).collect::<Result<_>>()?)),
         device_requests: Some(Some(flags.gpus.iter().cloned().chain(named).collect())),
@@ -176,7 +181,7 @@ struct Mounts {
 }
 
 fn mounts(flags: &ContainerFlags) -> Result<Mounts, String> {
-    let given = flags.volume.iter().map(|text| mount::short(text)).collect::<Result<Vec<_>, _>>()?;
+    let given = flags.volume.iter().map(|text| mount::parse_volume(text)).collect::<Result<Vec<_>, _>>()?;
     let mut tmpfs = Named::default();
     for spec in &flags.tmpfs {
         if tmpfs.get(&spec.target).is_some() {
@@ -199,10 +204,10 @@ fn mounts(flags: &ContainerFlags) -> Result<Mounts, String> {
 }
 
 /// The port bindings of `--publish`, keyed by container port.
-pub(crate) fn published(publish: &[String]) -> Result<Named<Option<Vec<PortBinding>>>> {
+pub(crate) fn parse_port_bindings(publish: &[String]) -> Result<Named<Option<Vec<PortBinding>>>> {
     let mut bindings = Named::<Option<Vec<PortBinding>>>::default();
     for text in publish {
-        for port in said(port::published(text))? {
+        for port in into_anyhow(port::published(text))? {
             let key = format!("{}/{}", port.container, port.protocol);
             bindings.entry(&key).get_or_insert_default().push(PortBinding {
                 host_ip: port.host_ip.map(|address| address.to_string()).unwrap_or_default(),
@@ -217,10 +222,10 @@ pub(crate) fn published(publish: &[String]) -> Result<Named<Option<Vec<PortBindi
     Ok(bindings)
 }
 
-fn exposed(expose: &[String]) -> Result<Named<Empty>> {
+fn parse_exposed_ports(expose: &[String]) -> Result<Named<Empty>> {
     let mut ports = Named::default();
     for text in expose {
-        for (number, protocol) in said(port::exposed(text))? {
+        for (number, protocol) in into_anyhow(port::exposed(text))? {
             ports.set(&format!("{number}/{protocol}"), Empty {});
         }
     }
@@ -361,7 +366,7 @@ mod tests {
 
     #[test]
     fn ranges_of_ports_stay_ranges() {
-        let bindings = published(&["8000-8010:80".to_owned(), "127.0.0.1:53:53/udp".to_owned()]).unwrap();
+        let bindings = parse_port_bindings(&["8000-8010:80".to_owned(), "127.0.0.1:53:53/udp".to_owned()]).unwrap();
         let first = bindings.get("80/tcp").cloned().flatten().unwrap().remove(0);
         assert_eq!((first.host_ip.as_str(), first.host_port.as_str()), ("", "8000-8010"));
         let second = bindings.get("53/udp").cloned().flatten().unwrap().remove(0);

@@ -23,7 +23,10 @@ use crate::terminal::{self, End, Forward, Signals};
 pub(crate) fn run(node: &Node, args: Run) -> Result<i32> {
     let detach = args.detach;
     if detach && !args.create.attach.is_empty() {
-        return Err(failure::of_run("run", &anyhow!("conflicting options: cannot specify both --attach and --detach")));
+        return Err(failure::run_failure(
+            "run",
+            &anyhow!("conflicting options: cannot specify both --attach and --detach"),
+        ));
     }
     if !detach && args.create.tty && args.create.interactive && !nix::unistd::isatty(std::io::stdin()).unwrap_or(false)
     {
@@ -31,17 +34,17 @@ pub(crate) fn run(node: &Node, args: Run) -> Result<i32> {
     }
     let streams = streams(&args.create, detach);
     let result = create_from_flags(node, &args.create, &args.words, streams, true).and_then(|container| match detach {
-        true => in_background(&container),
-        false => in_foreground(&container, &args, streams),
+        true => run_detached(&container),
+        false => run_attached(&container, &args, streams),
     });
-    result.map_err(|error| failure::of_run("run", &error))
+    result.map_err(|error| failure::run_failure("run", &error))
 }
 
 /// `create`
 pub(crate) fn create(node: &Node, args: Create) -> Result<i32> {
     let streams = streams(&args.create, false);
     let container = create_from_flags(node, &args.create, &args.words, streams, false)
-        .map_err(|error| failure::of_run("create", &error))?;
+        .map_err(|error| failure::run_failure("create", &error))?;
     output::line(&container.id)?;
     Ok(0)
 }
@@ -79,7 +82,7 @@ fn create_from_flags(
     {
         bail!("container ID file found, make sure the other container isn't running or delete {path}");
     }
-    have_image(node, flags, policy, &request)?;
+    ensure_image(node, flags, policy, &request)?;
     let created = engine.create_container_blocking(&request)?;
     warn(&created.warnings);
     if let Some(path) = &flags.cidfile {
@@ -91,7 +94,7 @@ fn create_from_flags(
 }
 
 /// Pulls the image if the pull policy requires it.
-fn have_image(node: &Node, flags: &ContainerFlags, policy: PullPolicy, request: &CreateContainer) -> Result<()> {
+fn ensure_image(node: &Node, flags: &ContainerFlags, policy: PullPolicy, request: &CreateContainer) -> Result<()> {
     let image = &request.body.config.image;
     let platform = PlatformChoice::read(flags.platform.as_deref())?;
     if node.engine().has_image(image, &platform, policy)? {
@@ -104,7 +107,7 @@ fn have_image(node: &Node, flags: &ContainerFlags, policy: PullPolicy, request: 
     pull::for_container(node, image, &platform, flags.quiet)
 }
 
-fn in_background(container: &NewContainer) -> Result<i32> {
+fn run_detached(container: &NewContainer) -> Result<i32> {
     let started = container.start().map(|warnings| warn(&warnings));
     // Docker prints the ID of a container that fails to start, too.
     output::line(&container.id)?;
@@ -112,13 +115,13 @@ fn in_background(container: &NewContainer) -> Result<i32> {
     Ok(0)
 }
 
-fn in_foreground(container: &NewContainer, args: &Run, streams: Attach) -> Result<i32> {
-    let signals = Signals::hold()?;
+fn run_attached(container: &NewContainer, args: &Run, streams: Attach) -> Result<i32> {
+    let signals = Signals::block()?;
     let session = container.start_attached(streams)?;
     warn(session.warnings());
     let forward = if args.sig_proxy { Forward::Always } else { Forward::Never };
     let options = terminal::Options { detach_keys: args.detach_keys.clone(), forward };
-    match terminal::attend(session, signals, &options)? {
+    match terminal::relay_session(session, signals, &options)? {
         End::Exited(code) => {
             container.exited()?;
             Ok(code)
@@ -129,6 +132,6 @@ fn in_foreground(container: &NewContainer, args: &Run, streams: Attach) -> Resul
 }
 
 /// Releases the swarm leases of a removed container.
-pub(crate) fn release(node: &Node, leases: &[Lease]) -> Result<()> {
+pub(crate) fn release_leases(node: &Node, leases: &[Lease]) -> Result<()> {
     Ok(node.engine().release_blocking(leases)?)
 }

@@ -27,7 +27,7 @@ pub(crate) fn run(node: &Node, args: &Stats) -> Result<i32> {
         let old = |sample: &StatsSample| before.iter().find(|old| old.id == sample.id);
         let rows = now.iter().map(|sample| row(sample, old(sample), args.no_trunc)).collect();
         if !args.no_stream {
-            output::begin_anew(args.format.as_deref())?;
+            output::clear_for_redraw(args.format.as_deref())?;
         }
         let list = List {
             columns: &[
@@ -87,8 +87,8 @@ pub(crate) fn row(sample: &StatsSample, before: Option<&StatsSample>, no_trunc: 
         "CPUPerc": format!("{cpu:.2}%"),
         "MemUsage": format!("{} / {}", human::binary_size(memory), human::binary_size(limit)),
         "MemPerc": format!("{:.2}%", if limit > 0.0 { memory / limit * 100.0 } else { 0.0 }),
-        "NetIO": human::both_ways(sample.received_bytes(), sample.sent_bytes()),
-        "BlockIO": human::both_ways(stats.block_read_bytes(), stats.block_write_bytes()),
+        "NetIO": human::io_pair(sample.received_bytes(), sample.sent_bytes()),
+        "BlockIO": human::io_pair(stats.block_read_bytes(), stats.block_write_bytes()),
         "PIDs": stats.pids.to_string(),
     })
 }

@@ -11,11 +11,11 @@ use crate::format::{output, table};
 pub(crate) fn run(node: &Node, args: &Top) -> Result<i32> {
     let name = args.words.first().map_or("", String::as_str);
     let processes = node.engine().top_container(name, args.words.get(1..).unwrap_or_default())?;
-    output::print(&table_of(processes))?;
+    output::print(&format_process_table(processes))?;
     Ok(0)
 }
 
 /// Formats processes as ps(1) does.
-pub(crate) fn table_of(processes: Processes) -> String {
+pub(crate) fn format_process_table(processes: Processes) -> String {
     table::aligned(&std::iter::once(processes.titles).chain(processes.processes).collect::<Vec<_>>())
 }

@@ -7,7 +7,7 @@ use skep_engine::docker::create::{Resources, UpdateRequest};
 use super::request::limits;
 use crate::args::container::Update as Flags;
 use crate::context::Node;
-use crate::failure::each;
+use crate::failure::for_each_name;
 use crate::parse::options;
 
 /// `update`
@@ -25,7 +25,7 @@ pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
     let request = UpdateRequest { resources, restart_policy: restart, ..UpdateRequest::default() };
     let change = UpdateContainer::read(&request)?;
     node.runtime()?;
-    each(&args.containers, |name| {
+    for_each_name(&args.containers, |name| {
         node.engine().update_container(name, &change)?;
         Ok(name.to_owned())
     })

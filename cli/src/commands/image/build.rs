@@ -11,7 +11,7 @@ use skep_image::{CredentialFiles, ImageId, Reference};
 
 use super::push;
 use crate::args::build::{Build, PROGRESS};
-use crate::context::{self, Node, own_program};
+use crate::context::{self, Node, current_binary};
 use crate::format::{human, output};
 use crate::parse::{build as parse, env};
 
@@ -21,7 +21,7 @@ const PROGRESS_VARIABLE: &str = "BUILDKIT_PROGRESS";
 /// `build`
 pub(crate) fn run(node: &Node, args: &Build) -> Result<i32> {
     args.content_trust.warn();
-    let progress = progress(&args.progress, env::of_process(PROGRESS_VARIABLE))?;
+    let progress = progress(&args.progress, env::process_variable(PROGRESS_VARIABLE))?;
     let quiet = args.quiet || progress == "quiet";
     let tags: Vec<Reference> = args.tag.iter().map(|tag| tag.parse()).collect::<Result<_, _>>()?;
     if args.push && tags.is_empty() && args.output.is_none() {
@@ -36,17 +36,19 @@ pub(crate) fn run(node: &Node, args: &Build) -> Result<i32> {
         squash: args.squash,
         quiet,
         logins: None,
-        runtime: Some(own_program()?),
+        runtime: Some(current_binary()?),
     };
     let built = match buildkit::server() {
         Some(server) => buildkit::build(node, args, &progress, &server, request)?,
-        None => BuildResult { image: Some(with_buildah(node, args, &progress, request)?), ..BuildResult::default() },
+        None => {
+            BuildResult { image: Some(build_with_buildah(node, args, &progress, request)?), ..BuildResult::default() }
+        }
     };
     let details = match built.image {
-        Some(id) => finish(node, args, id, &tags, quiet)?,
+        Some(id) => report_and_push(node, args, id, &tags, quiet)?,
         // The result was exported, so it has no local name; use the ID that BuildKit reports.
         None => {
-            if let Some(id) = id_elsewhere(&built.details) {
+            if let Some(id) = exported_image_id(&built.details) {
                 write_id(args, id)?;
                 // Only with `--push`: otherwise an archive may have been written to stdout.
                 if quiet && args.push {
@@ -78,12 +80,12 @@ fn write_id(args: &Build, id: &str) -> Result<()> {
 }
 
 /// The ID of an exported image; `None` if the result is not an image.
-fn id_elsewhere(details: &Map<String, Value>) -> Option<&str> {
+fn exported_image_id(details: &Map<String, Value>) -> Option<&str> {
     ["containerimage.config.digest", "containerimage.digest"].iter().find_map(|key| details.get(*key)?.as_str())
 }
 
 /// Reports a locally stored image and pushes it if requested. Returns the JSON for `--metadata-file`.
-fn finish(node: &Node, args: &Build, id: ImageId, tags: &[Reference], quiet: bool) -> Result<Value> {
+fn report_and_push(node: &Node, args: &Build, id: ImageId, tags: &[Reference], quiet: bool) -> Result<Value> {
     write_id(args, &id.to_string())?;
     if quiet {
         output::line(id)?;
@@ -99,7 +101,7 @@ fn finish(node: &Node, args: &Build, id: ImageId, tags: &[Reference], quiet: boo
             if !quiet {
                 output::line(words::pushing(tag))?;
             }
-            digest = push::one(node, tag, &PlatformChoice::default(), &options, quiet)?.digest.to_string();
+            digest = push::push_one(node, tag, &PlatformChoice::default(), &options, quiet)?.digest.to_string();
         }
     }
     let names: Vec<String> = tags.iter().map(Reference::canonical).collect();
@@ -110,7 +112,7 @@ fn finish(node: &Node, args: &Build, id: ImageId, tags: &[Reference], quiet: boo
     }))
 }
 
-fn with_buildah(node: &Node, args: &Build, progress: &str, mut request: BuildImage) -> Result<ImageId> {
+fn build_with_buildah(node: &Node, args: &Build, progress: &str, mut request: BuildImage) -> Result<ImageId> {
     let is_wanted = |text: &Option<String>| text.as_deref().and_then(parse::attestation).is_some();
     for (name, is_given) in [
         ("output", args.output.is_some()),
@@ -143,7 +145,7 @@ fn with_buildah(node: &Node, args: &Build, progress: &str, mut request: BuildIma
     let environment = context::environment();
     // buildah would do nothing at all without the file.
     let none = environment.names_missing_credentials().then(|| "{}".to_owned());
-    request.logins = request.logins_kept_elsewhere(&CredentialFiles::for_environment(&environment))?.or(none);
+    request.logins = request.credentials_from_helpers(&CredentialFiles::for_environment(&environment))?.or(none);
     let output = if request.quiet { Stdio::null() } else { Stdio::inherit() };
     let streams = BuildStreams { input: Stdio::inherit(), output, errors: Stdio::inherit(), wanted: None };
     Ok(node.engine().build_image(&request, streams)?)
@@ -151,7 +153,7 @@ fn with_buildah(node: &Node, args: &Build, progress: &str, mut request: BuildIma
 
 /// The flags that both builders accept under the same names.
 fn options(args: &Build) -> Vec<(String, String)> {
-    let arguments = env::resolved(&args.build_arg, env::of_process);
+    let arguments = env::resolved(&args.build_arg, env::process_variable);
     let lists = [
         ("add-host", &args.add_host),
         ("build-arg", &arguments),
@@ -198,7 +200,7 @@ mod tests {
 
     #[test]
     fn an_image_that_went_elsewhere_has_an_id() {
-        let id = |details: Value| id_elsewhere(details.as_object().unwrap()).map(str::to_owned);
+        let id = |details: Value| exported_image_id(details.as_object().unwrap()).map(str::to_owned);
         let pushed = json!({"containerimage.digest": "sha256:m", "containerimage.config.digest": "sha256:c"});
         assert_eq!(id(pushed).as_deref(), Some("sha256:c"));
         assert_eq!(id(json!({"containerimage.digest": "sha256:m"})).as_deref(), Some("sha256:m"));

@@ -5,17 +5,17 @@ use serde_json::Value;
 use skep_engine::images::PlatformChoice;
 
 use crate::args::image::Inspect;
-use crate::commands::inspect::show;
+use crate::commands::inspect::print_objects;
 use crate::context::Node;
 
 /// `image inspect`
 pub(crate) fn run(node: &Node, args: &Inspect) -> Result<i32> {
     node.runtime()?;
     let platform = PlatformChoice::read(args.platform.as_deref())?;
-    show(&args.images, args.format.as_deref(), |name| object(node, name, &platform))
+    print_objects(&args.images, args.format.as_deref(), |name| inspect_json(node, name, &platform))
 }
 
 /// An image as Docker's inspect JSON.
-pub(crate) fn object(node: &Node, name: &str, platform: &PlatformChoice) -> Result<Value> {
+pub(crate) fn inspect_json(node: &Node, name: &str, platform: &PlatformChoice) -> Result<Value> {
     Ok(serde_json::to_value(node.engine().inspect_image(name, platform)?)?)
 }

@@ -15,15 +15,18 @@ use crate::parse::filter;
 
 /// `images`
 pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
-    let request =
-        ListImages { name: args.repository.clone(), filters: filter::all(&args.list.filter), ..ListImages::default() };
+    let request = ListImages {
+        name: args.repository.clone(),
+        filters: filter::to_filters(&args.list.filter),
+        ..ListImages::default()
+    };
     let images = node.engine().list_images(&request)?;
     let now = Timestamp::now();
     let mut rows: Vec<Value> = Vec::new();
     for image in &images {
         rows.extend(names(image).iter().map(|name| row(image, name, args.no_trunc, now)));
     }
-    if args.list.quiet && output::given(args.list.format.as_deref()).is_none() {
+    if args.list.quiet && output::non_empty_format(args.list.format.as_deref()).is_none() {
         rows.dedup_by(|a, b| a.get("ID") == b.get("ID"));
     }
     let mut columns = vec![("REPOSITORY", "Repository"), ("TAG", "Tag")];

@@ -24,11 +24,11 @@ pub(crate) fn login(node: &Node, args: &Login) -> Result<i32> {
     }
     let kept = match (&args.username, &args.password) {
         // If the credential file is unreadable or the helper is missing, prompt instead.
-        (None, None) => logins::kept_login(args.server.as_deref(), &context::environment()).unwrap_or_default(),
+        (None, None) => logins::stored_login(args.server.as_deref(), &context::environment()).unwrap_or_default(),
         _ => None,
     };
     if let Some(kept) = &kept
-        && login_again(node, kept)
+        && try_stored_login(node, kept)
     {
         output::line("Login Succeeded")?;
         return Ok(0);
@@ -38,18 +38,18 @@ pub(crate) fn login(node: &Node, args: &Login) -> Result<i32> {
     if let Some(file) = &outcome.file {
         eprintln!("\nWARNING! Your credentials are stored unencrypted in '{}'.\n", file.display());
     }
-    renew(node, &request, &outcome.server);
+    renew_swarm_login(node, &request, &outcome.server);
     output::line("Login Succeeded")?;
     Ok(0)
 }
 
 /// Tries the stored credentials, and returns whether the registry still accepts them.
-fn login_again(node: &Node, kept: &Request) -> bool {
+fn try_stored_login(node: &Node, kept: &Request) -> bool {
     eprintln!("Authenticating with existing credentials... [Username: {}]\n", kept.username);
     eprintln!("To login with a different account, run 'skep logout' followed by 'skep login'\n");
     match context::block_on(async { Ok(logins::check_login(kept, &context::environment()).await?) }) {
         Ok(server) => {
-            renew(node, kept, &server);
+            renew_swarm_login(node, kept, &server);
             true
         }
         Err(error) => {
@@ -60,7 +60,7 @@ fn login_again(node: &Node, kept: &Request) -> bool {
 }
 
 /// Updates the credentials that the swarm's services use for this registry.
-fn renew(node: &Node, request: &Request, server: &str) {
+fn renew_swarm_login(node: &Node, request: &Request, server: &str) {
     if !node.engine().is_in_swarm() {
         return;
     }
@@ -86,9 +86,9 @@ fn renew(node: &Node, request: &Request, server: &str) {
 fn request(args: &Login, before: Option<String>) -> Result<Request> {
     let user = match (&args.username, before) {
         (Some(user), _) => user.clone(),
-        (None, None) => asked("Username: ", false)?,
+        (None, None) => prompt("Username: ", false)?,
         (None, Some(before)) => {
-            Some(asked(&format!("Username ({before}): "), false)?).filter(|user| !user.is_empty()).unwrap_or(before)
+            Some(prompt(&format!("Username ({before}): "), false)?).filter(|user| !user.is_empty()).unwrap_or(before)
         }
     };
     let password = match (&args.password, args.password_stdin) {
@@ -98,7 +98,7 @@ fn request(args: &Login, before: Option<String>) -> Result<Request> {
             std::io::stdin().read_to_string(&mut text).context("cannot read the password")?;
             text.trim_end_matches(['\n', '\r']).to_owned()
         }
-        (None, false) => asked("Password: ", true)?,
+        (None, false) => prompt("Password: ", true)?,
     };
     if user.is_empty() || password.is_empty() {
         bail!("username and password are required");
@@ -117,7 +117,7 @@ pub(crate) fn logout(args: &Logout) -> Result<i32> {
 }
 
 /// Asks on the terminal; a password is not echoed.
-fn asked(question: &str, is_secret: bool) -> Result<String> {
+fn prompt(question: &str, is_secret: bool) -> Result<String> {
     if !nix::unistd::isatty(std::io::stdin()).unwrap_or(false) {
         bail!("cannot perform an interactive login from a non TTY device");
     }

@@ -16,12 +16,12 @@ pub(crate) fn run(node: &Node, args: &Pull) -> Result<i32> {
     let reference = reference(&args.image)?;
     let platform = PlatformChoice::read(args.platform.as_deref())?;
     if args.all_tags {
-        return all_tags(node, args, &platform);
+        return pull_all_tags(node, args, &platform);
     }
-    if !args.image.contains('@') && !args.quiet && !tagged(&args.image) {
+    if !args.image.contains('@') && !args.quiet && !has_tag(&args.image) {
         output::line("Using default tag: latest")?;
     }
-    let pulled = told(node, &reference, &platform, args.quiet)?;
+    let pulled = pull_with_progress(node, &reference, &platform, args.quiet)?;
     // A single-platform manifest is pulled whatever platform was requested.
     if let Some(Err(other)) = args.platform.as_ref().map(|_| node.engine().inspect_image(&args.image, &platform)) {
         eprintln!("WARNING: {other}");
@@ -34,7 +34,7 @@ pub(crate) fn run(node: &Node, args: &Pull) -> Result<i32> {
 }
 
 /// Pulls every tag of the repository.
-fn all_tags(node: &Node, args: &Pull, platform: &PlatformChoice) -> Result<i32> {
+fn pull_all_tags(node: &Node, args: &Pull, platform: &PlatformChoice) -> Result<i32> {
     let Some(repository) = Reference::repository(&args.image) else {
         bail!("tag can't be used with --all-tags/-a");
     };
@@ -42,9 +42,9 @@ fn all_tags(node: &Node, args: &Pull, platform: &PlatformChoice) -> Result<i32> 
     let found = context::block_on(async { Ok(node.engine().remote_tags(&repository, &options).await?) })?;
     let mut up_to_date = true;
     for reference in &found {
-        match told(node, reference, platform, args.quiet) {
+        match pull_with_progress(node, reference, platform, args.quiet) {
             Ok(pulled) => up_to_date &= pulled.up_to_date,
-            Err(error) if !is_no_image(&error) => return Err(error),
+            Err(error) if !is_not_an_image(&error) => return Err(error),
             Err(_) if args.quiet => {}
             Err(_) => output::line(words::SKIPPED)?,
         }
@@ -57,12 +57,12 @@ fn all_tags(node: &Node, args: &Pull, platform: &PlatformChoice) -> Result<i32> 
 }
 
 /// Signatures and similar artifacts have tags too, but are not images.
-fn is_no_image(error: &anyhow::Error) -> bool {
+fn is_not_an_image(error: &anyhow::Error) -> bool {
     error.downcast_ref::<skep_engine::Error>().is_some_and(skep_engine::Error::is_no_image)
 }
 
 /// Pulls one image, and shows it on the standard output.
-fn told(node: &Node, reference: &Reference, platform: &PlatformChoice, quiet: bool) -> Result<Pulled> {
+fn pull_with_progress(node: &Node, reference: &Reference, platform: &PlatformChoice, quiet: bool) -> Result<Pulled> {
     if quiet {
         return pull(node, reference, platform, &NoProgress);
     }
@@ -75,7 +75,7 @@ fn told(node: &Node, reference: &Reference, platform: &PlatformChoice, quiet: bo
 }
 
 /// Whether a tag was given; a colon before a slash is a registry's port.
-fn tagged(name: &str) -> bool {
+fn has_tag(name: &str) -> bool {
     name.rsplit('/').next().is_some_and(|last| last.contains(':'))
 }
 
@@ -111,5 +111,5 @@ pub(crate) fn for_container(node: &Node, image: &str, platform: &PlatformChoice,
 fn pull(node: &Node, reference: &Reference, platform: &PlatformChoice, progress: &dyn Progress) -> Result<Pulled> {
     let mut options = context::registry_options()?;
     platform.apply(&mut options);
-    context::block_on_here(async { Ok(node.engine().pull_image(reference, &options, progress).await?) })
+    context::block_on_current_thread(async { Ok(node.engine().pull_image(reference, &options, progress).await?) })
 }

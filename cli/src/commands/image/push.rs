@@ -32,7 +32,7 @@ pub(crate) fn run(node: &Node, args: &Push) -> Result<i32> {
     }
     let options = context::registry_options()?;
     for reference in &references {
-        one(node, reference, &platform, &options, args.quiet)?;
+        push_one(node, reference, &platform, &options, args.quiet)?;
     }
     if args.quiet {
         output::line(if args.all_tags { reference.name() } else { reference.canonical() })?;
@@ -41,7 +41,7 @@ pub(crate) fn run(node: &Node, args: &Push) -> Result<i32> {
 }
 
 /// Pushes one image, and shows it.
-pub(super) fn one(
+pub(super) fn push_one(
     node: &Node,
     reference: &Reference,
     platform: &PlatformChoice,

@@ -7,16 +7,16 @@ use skep_image::Reference;
 
 use super::only_platform;
 use crate::args::image::{Prune, Remove, Tag};
-use crate::commands::container::prune::{confirmed, list, total};
+use crate::commands::container::prune::{print_reclaimed_space, print_removed, prompt_confirmation};
 use crate::context::Node;
-use crate::failure::each;
+use crate::failure::for_each_name;
 use crate::parse::filter;
 
 /// `rmi`
 pub(crate) fn run(node: &Node, args: &Remove) -> Result<i32> {
     node.runtime()?;
     let platform = PlatformChoice::read(only_platform(&args.platform)?)?;
-    each(&args.images, |name| {
+    for_each_name(&args.images, |name| {
         let line = |removed: &Deleted| match removed {
             Deleted::Untagged(name) => format!("Untagged: {name}"),
             Deleted::Deleted(id) => format!("Deleted: {id}"),
@@ -28,7 +28,7 @@ pub(crate) fn run(node: &Node, args: &Remove) -> Result<i32> {
 
 /// `image prune`
 pub(crate) fn prune(node: &Node, args: &Prune) -> Result<i32> {
-    let mut request = PruneImages { filters: filter::all(&args.filter) };
+    let mut request = PruneImages { filters: filter::to_filters(&args.filter) };
     if args.all {
         request.filters.set("dangling", "false");
     }
@@ -36,10 +36,10 @@ pub(crate) fn prune(node: &Node, args: &Prune) -> Result<i32> {
         true => "WARNING! This will remove all images without at least one container associated to them.",
         false => "WARNING! This will remove all dangling images.",
     };
-    if !args.force && !confirmed(warning)? {
+    if !args.force && !prompt_confirmation(warning)? {
         return Ok(0);
     }
-    total(prune_now(node, &request)?)?;
+    print_reclaimed_space(prune_now(node, &request)?)?;
     Ok(0)
 }
 
@@ -50,7 +50,7 @@ pub(crate) fn prune_now(node: &Node, request: &PruneImages) -> Result<u64> {
         Deleted::Deleted(id) => format!("deleted: {id}"),
     };
     let pruned = node.engine().prune_images(request)?;
-    list("Deleted Images:", &pruned.images_deleted.iter().map(line).collect::<Vec<_>>())?;
+    print_removed("Deleted Images:", &pruned.images_deleted.iter().map(line).collect::<Vec<_>>())?;
     Ok(pruned.space_reclaimed)
 }
 

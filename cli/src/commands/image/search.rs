@@ -14,11 +14,12 @@ const DESCRIPTION_MAX: usize = 45;
 
 /// `search`
 pub(crate) fn run(node: &Node, args: &Search) -> Result<i32> {
-    let request = SearchImages { term: args.term.clone(), limit: args.limit, filters: filter::all(&args.filter) };
+    let request =
+        SearchImages { term: args.term.clone(), limit: args.limit, filters: filter::to_filters(&args.filter) };
     let options = context::registry_options()?;
     let found = context::block_on(async { Ok(node.engine().search_images(&request, &options).await?) })?;
     let mark = |is_so: bool| if is_so { "[OK]" } else { "" };
-    let row = |one: &skep_image::Found| {
+    let row = |one: &skep_image::SearchResult| {
         let description = one.description.as_deref().unwrap_or_default().replace(['\n', '\r'], " ");
         json!({
             "Name": one.name,

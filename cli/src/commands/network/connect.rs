@@ -6,7 +6,7 @@ use skep_engine::docker::network::{ConnectRequest, DisconnectRequest};
 
 use crate::args::network::{Connect, Disconnect};
 use crate::commands::container::request;
-use crate::commands::container::run::release;
+use crate::commands::container::run::release_leases;
 use crate::context::{self, Node};
 use crate::parse::env;
 use crate::parse::network::NetworkSpec;
@@ -38,6 +38,6 @@ pub(crate) fn run(node: &Node, args: &Connect) -> Result<i32> {
 /// `network disconnect`
 pub(crate) fn disconnect(node: &Node, args: &Disconnect) -> Result<i32> {
     let request = DisconnectRequest { container: args.container.clone(), force: args.force };
-    release(node, &node.engine().begin_disconnection(&args.network, &request)?)?;
+    release_leases(node, &node.engine().begin_disconnection(&args.network, &request)?)?;
     Ok(0)
 }

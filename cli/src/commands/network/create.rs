@@ -14,7 +14,7 @@ use crate::parse::env;
 /// `network create`
 pub(crate) fn run(node: &Node, args: &Create) -> Result<i32> {
     let (engine, request) = (node.engine(), request(args)?);
-    let made = if engine.is_in_swarm() { None } else { engine.begin_network(&request)? };
+    let made = if engine.is_in_swarm() { None } else { engine.create_network_blocking(&request)? };
     let id = match made {
         Some(id) => id,
         None => context::block_on(async { Ok(engine.create_network(&request).await?) })?,
@@ -54,19 +54,19 @@ fn pools(args: &Create) -> Result<Vec<IpamConfig>> {
         .map(|subnet| (*subnet, IpamConfig { subnet: Some(subnet.to_string()), ..IpamConfig::default() }))
         .collect();
     for gateway in &args.gateway {
-        pool_of(&mut pools, "gateway", *gateway)?.gateway = Some(gateway.to_string());
+        find_pool(&mut pools, "gateway", *gateway)?.gateway = Some(gateway.to_string());
     }
     for range in &args.ip_range {
-        pool_of(&mut pools, "range", range.network())?.ip_range = Some(range.to_string());
+        find_pool(&mut pools, "range", range.network())?.ip_range = Some(range.to_string());
     }
     for (name, address) in env::pairs(&args.aux_address) {
         let parsed = address.parse().with_context(|| format!("invalid aux-address {address}"))?;
-        pool_of(&mut pools, "aux-address", parsed)?.auxiliary_addresses.get_or_insert_default().insert(name, address);
+        find_pool(&mut pools, "aux-address", parsed)?.auxiliary_addresses.get_or_insert_default().insert(name, address);
     }
     Ok(pools.into_iter().map(|(_, pool)| pool).collect())
 }
 
-fn pool_of<'a>(pools: &'a mut [(IpNet, IpamConfig)], what: &str, address: IpAddr) -> Result<&'a mut IpamConfig> {
+fn find_pool<'a>(pools: &'a mut [(IpNet, IpamConfig)], what: &str, address: IpAddr) -> Result<&'a mut IpamConfig> {
     let found = pools.iter_mut().find(|(subnet, _)| subnet.contains(&address)).map(|(_, pool)| pool);
     found.with_context(|| format!("no matching subnet for {what} {address}"))
 }

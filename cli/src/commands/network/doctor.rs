@@ -12,13 +12,13 @@ use crate::format::output::{self, List};
 /// `network doctor`: exits with 1 if a problem was found and not repaired.
 pub(crate) fn run(node: &Node, args: &Doctor) -> Result<i32> {
     let examined = match args.all_nodes {
-        false => vec![examine_here(node, args.repair)?],
+        false => vec![examine_local_network(node, args.repair)?],
         true => context::block_on(async { Ok(node.engine().swarm().await?.examine_networks(args.repair).await?) })?,
     };
     report(&examined, args.format.as_deref())
 }
 
-fn examine_here(node: &Node, repair: bool) -> Result<Examined> {
+fn examine_local_network(node: &Node, repair: bool) -> Result<Examined> {
     let mut examined = node.engine().examine_network(repair)?;
     if examined.findings.iter().any(|finding| finding.silent_node.is_some()) {
         context::block_on(async {
@@ -35,8 +35,8 @@ pub(crate) fn check(node: &Node, args: &Check) -> Result<i32> {
 }
 
 fn report(examined: &[Examined], format: Option<&str>) -> Result<i32> {
-    match output::given(format) {
-        None => output::print(&examined.iter().map(told).collect::<String>())?,
+    match output::non_empty_format(format) {
+        None => output::print(&examined.iter().map(format_findings).collect::<String>())?,
         Some(format) => {
             let columns = &[("NODE", "Node"), ("PROBLEM", "Problem"), ("REMEDY", "Remedy"), ("REPAIRED", "Repaired")];
             List { columns, more: &[], rows: examined.iter().flat_map(rows).collect() }.print(Some(format), None)?;
@@ -46,7 +46,7 @@ fn report(examined: &[Examined], format: Option<&str>) -> Result<i32> {
     Ok(i32::from(!is_well))
 }
 
-fn told(examined: &Examined) -> String {
+fn format_findings(examined: &Examined) -> String {
     let Examined { node, findings } = examined;
     if findings.is_empty() {
         return format!("{node}: nothing is wrong\n");

@@ -5,13 +5,13 @@ use serde_json::Value;
 use skep_engine::docker::network::Network;
 
 use crate::args::network::Inspect;
-use crate::commands::inspect::show;
+use crate::commands::inspect::print_objects;
 use crate::context::{self, Node};
 
 /// `network inspect`
 pub(crate) fn run(node: &Node, args: &Inspect) -> Result<i32> {
-    show(&args.networks, args.format.as_deref(), |name| {
-        let mut network = found(node, name)?;
+    print_objects(&args.networks, args.format.as_deref(), |name| {
+        let mut network = find_network(node, name)?;
         if args.verbose && network.scope == "swarm" {
             context::block_on(async { Ok(node.engine().add_services(&mut network).await?) })?;
         }
@@ -20,12 +20,12 @@ pub(crate) fn run(node: &Node, args: &Inspect) -> Result<i32> {
 }
 
 /// A network as Docker's inspect JSON, combining local and swarm state.
-pub(crate) fn object(node: &Node, name: &str) -> Result<Value> {
-    Ok(serde_json::to_value(found(node, name)?)?)
+pub(crate) fn inspect_json(node: &Node, name: &str) -> Result<Value> {
+    Ok(serde_json::to_value(find_network(node, name)?)?)
 }
 
-fn found(node: &Node, name: &str) -> Result<Network> {
-    match node.engine().begin_network_inspection(name)? {
+fn find_network(node: &Node, name: &str) -> Result<Network> {
+    match node.engine().inspect_network_blocking(name)? {
         Some(network) => Ok(network),
         None => context::block_on(async { Ok(node.engine().inspect_overlay(name).await?) }),
     }

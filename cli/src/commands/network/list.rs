@@ -14,8 +14,8 @@ use crate::parse::filter;
 
 /// `network ls`
 pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
-    let request = ListNetworks { filters: filter::all(&args.list.filter) };
-    let listed = listed(node, &request)?;
+    let request = ListNetworks { filters: filter::to_filters(&args.list.filter) };
+    let listed = fetch_networks(node, &request)?;
     let rows = listed.networks.iter().map(|network| row(network, args.no_trunc)).collect();
     let list = List {
         columns: &[("NETWORK ID", "ID"), ("NAME", "Name"), ("DRIVER", "Driver"), ("SCOPE", "Scope")],
@@ -33,7 +33,7 @@ pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
 }
 
 /// Lists the matching networks. Queries the swarm only if this node is in one.
-pub(crate) fn listed(node: &Node, request: &ListNetworks) -> Result<ListedNetworks> {
+pub(crate) fn fetch_networks(node: &Node, request: &ListNetworks) -> Result<ListedNetworks> {
     match node.engine().begin_network_list(request)? {
         Some(listed) => Ok(listed),
         None => context::block_on(async { Ok(node.engine().list_networks(request).await?) }),
@@ -53,6 +53,6 @@ fn row(network: &Network, whole: bool) -> Value {
         "Internal": network.internal.to_string(),
         "Labels": listed.join(","),
         "Label": labels,
-        "CreatedAt": docker::moment(&network.created).map(human::local_time).unwrap_or_default(),
+        "CreatedAt": docker::parse_json_time(&network.created).map(human::local_time).unwrap_or_default(),
     })
 }

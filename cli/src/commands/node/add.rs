@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use skep_engine::nodes::ListNodes;
 use skep_engine::release::{Binary, Release};
 use skep_engine::swarm::tokens::TokenLimits;
-use skep_engine::swarm::{HowToJoin, Role};
+use skep_engine::swarm::{JoinInfo, Role};
 
 use crate::args::node::Add;
 use crate::context::{self, Node};
@@ -87,7 +87,7 @@ pub(super) fn run(node: &Node, args: &Add) -> Result<i32> {
     };
     let limits = TokenLimits { expires_ns: Some(TOKEN_LIFETIME_NS), uses: Some(1) };
     let invitation =
-        context::block_on(async { Ok(node.engine().swarm().await?.how_to_join_once(role, limits).await?) })?;
+        context::block_on(async { Ok(node.engine().swarm().await?.create_limited_token(role, limits).await?) })?;
     let joined = install_and_join(args, &invitation, binary.as_ref());
     if joined.is_err() {
         // If this fails too, the token expires.
@@ -127,7 +127,7 @@ fn own_binary(name: &str, architecture: &str) -> Result<Binary> {
     Ok(Binary::new(std::fs::read("/proc/self/exe").context("cannot read this binary")?))
 }
 
-fn install_and_join(args: &Add, invitation: &HowToJoin, binary: Option<&Binary>) -> Result<()> {
+fn install_and_join(args: &Add, invitation: &JoinInfo, binary: Option<&Binary>) -> Result<()> {
     let mut arguments = vec![binary.map_or("", |binary| &binary.sha256)];
     arguments.extend(args.advertise_addr.iter().flat_map(|address| ["--advertise-addr", address.as_str()]));
     arguments.push(&invitation.address);

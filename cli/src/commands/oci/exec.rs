@@ -5,8 +5,8 @@ use skep_runtime::oci::{Containers, ExecOptions};
 
 use super::warn;
 use crate::args::oci::Exec;
-use crate::context::listening;
-use crate::terminal::{Signals, accompany};
+use crate::context::listen_fds_count;
+use crate::terminal::{Signals, supervise_child};
 
 /// `oci exec`
 pub(super) fn exec(containers: &Containers, args: &Exec) -> Result<i32> {
@@ -19,7 +19,7 @@ pub(super) fn exec(containers: &Containers, args: &Exec) -> Result<i32> {
     if args.detach {
         return Ok(0);
     }
-    accompany(executed.pid, executed.terminal, &Signals::hold_with_children()?)
+    supervise_child(executed.pid, executed.terminal, &Signals::block_with_sigchld()?)
 }
 
 fn options(args: &Exec, arguments: &[String]) -> ExecOptions {
@@ -40,7 +40,7 @@ fn options(args: &Exec, arguments: &[String]) -> ExecOptions {
         console_socket: args.handles.console_socket.clone(),
         attended: !args.detach,
         pid_file: args.handles.pid_file.clone(),
-        listening: listening(),
+        listening: listen_fds_count(),
         more_files: args.handles.preserve_fds,
     }
 }

@@ -29,13 +29,13 @@ pub(super) fn start(oci: &Oci) -> Result<()> {
     };
     let level = if oci.debug { Level::DEBUG } else { Level::INFO };
     let log = tracing_subscriber::fmt().log_internal_errors(false);
-    log.with_max_level(level).with_writer(writer).event_format(Form(oci.log_format)).init();
+    log.with_max_level(level).with_writer(writer).event_format(RuncFormatter(oci.log_format)).init();
     Ok(())
 }
 
-struct Form(LogFormat);
+struct RuncFormatter(LogFormat);
 
-impl<S, N> FormatEvent<S, N> for Form
+impl<S, N> FormatEvent<S, N> for RuncFormatter
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,

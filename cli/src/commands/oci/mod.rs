@@ -17,10 +17,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 use skep_common::signal;
-use skep_engine::containers::processes::in_full;
+use skep_engine::containers::processes::to_ps_ef_table;
 use skep_runtime::oci::{self, Containers, Status};
 
-use super::container::top::table_of;
+use super::container::top::format_process_table;
 use crate::args::oci::{Command, Events, Format, List, Oci, Ps, Spec};
 use crate::args::usage;
 use crate::failure;
@@ -30,12 +30,12 @@ use crate::format::{output, table};
 const WIDTH_MIN: usize = 12;
 
 /// Binary names that select the OCI runtime's command line.
-const OWN_NAMES: [&str; 2] = ["skep-oci", "runc"];
+const RUNTIME_BINARY_NAMES: [&str; 2] = ["skep-oci", "runc"];
 
 /// The program name and arguments, if the binary was invoked as an OCI runtime.
-pub(crate) fn asked_for(words: &[OsString]) -> Option<(&'static str, &[OsString])> {
+pub(crate) fn detect_invocation(words: &[OsString]) -> Option<(&'static str, &[OsString])> {
     let name = Path::new(words.first()?).file_name()?;
-    match OWN_NAMES.into_iter().find(|own| name == *own) {
+    match RUNTIME_BINARY_NAMES.into_iter().find(|own| name == *own) {
         Some(own) => Some((own, words)),
         None if words.get(1)? == "oci" => Some(("skep oci", &words[1..])),
         None => None,
@@ -90,17 +90,17 @@ fn dispatch(name: &'static str, oci: &Oci, inherited: Vec<RawFd>) -> Result<i32>
         Command::Create(args) => run::create(&containers, args, oci.systemd_cgroup).context("create failed"),
         Command::Run(args) => run::run(&containers, args, oci.systemd_cgroup).context("run failed"),
         Command::Exec(args) => exec::exec(&containers, args).context("exec failed"),
-        Command::Start(args) => done(containers.start(&args.id)),
-        Command::Kill(args) => done(containers.kill(&args.id, number_of(&args.signal)?, args.all)),
-        Command::Delete(args) => done(containers.delete(&args.id, args.force)),
-        Command::Pause(args) => done(containers.pause(&args.id)),
-        Command::Resume(args) => done(containers.resume(&args.id)),
+        Command::Start(args) => to_exit_code(containers.start(&args.id)),
+        Command::Kill(args) => to_exit_code(containers.kill(&args.id, parse_signal(&args.signal)?, args.all)),
+        Command::Delete(args) => to_exit_code(containers.delete(&args.id, args.force)),
+        Command::Pause(args) => to_exit_code(containers.pause(&args.id)),
+        Command::Resume(args) => to_exit_code(containers.resume(&args.id)),
         Command::Update(args) => {
             warn(&containers.update(&args.id, resources::read(args)?)?);
             Ok(0)
         }
-        Command::State(args) => print_whole(&serde_json::to_value(containers.state(&args.id)?)?),
-        Command::Features => print_whole(&oci::features()),
+        Command::State(args) => print_json_pretty(&serde_json::to_value(containers.state(&args.id)?)?),
+        Command::Features => print_json_pretty(&oci::features()),
         Command::List(args) => list(&containers, args),
         Command::Ps(args) => ps(&containers, args),
         Command::Events(args) => events(&containers, args),
@@ -109,11 +109,11 @@ fn dispatch(name: &'static str, oci: &Oci, inherited: Vec<RawFd>) -> Result<i32>
 }
 
 /// Parses a signal name or number. Signal 0 only checks whether a signal could be delivered.
-fn number_of(signal: &str) -> Result<i32> {
+fn parse_signal(signal: &str) -> Result<i32> {
     if signal == "0" { Ok(0) } else { Ok(signal::parse(signal)?) }
 }
 
-fn done(outcome: oci::Result<()>) -> Result<i32> {
+fn to_exit_code(outcome: oci::Result<()>) -> Result<i32> {
     outcome?;
     Ok(0)
 }
@@ -124,13 +124,13 @@ fn warn(warnings: &[String]) {
     }
 }
 
-fn print_whole(document: &Value) -> Result<i32> {
+fn print_json_pretty(document: &Value) -> Result<i32> {
     output::line(serde_json::to_string_pretty(document)?)?;
     Ok(0)
 }
 
 /// Prints JSON on one line, as engines expect.
-fn print_line(document: &Value) -> Result<i32> {
+fn print_json_line(document: &Value) -> Result<i32> {
     output::line(document)?;
     Ok(0)
 }
@@ -142,7 +142,7 @@ fn list(containers: &Containers, args: &List) -> Result<i32> {
         return Ok(0);
     }
     if args.format == Format::Json {
-        return print_line(&if found.is_empty() { Value::Null } else { serde_json::to_value(found)? });
+        return print_json_line(&if found.is_empty() { Value::Null } else { serde_json::to_value(found)? });
     }
     let mut rows = vec![["ID", "PID", "STATUS", "BUNDLE", "CREATED", "OWNER"].map(str::to_owned).to_vec()];
     rows.extend(found.into_iter().map(|container| {
@@ -161,9 +161,9 @@ fn list(containers: &Containers, args: &List) -> Result<i32> {
 
 fn ps(containers: &Containers, args: &Ps) -> Result<i32> {
     match args.format {
-        Format::Json => print_line(&containers.processes(&args.id)?.into()),
+        Format::Json => print_json_line(&containers.processes(&args.id)?.into()),
         Format::Table => {
-            output::print(&table_of(in_full(containers.top(&args.id)?)))?;
+            output::print(&format_process_table(to_ps_ef_table(containers.top(&args.id)?)))?;
             Ok(0)
         }
     }
@@ -173,7 +173,7 @@ fn ps(containers: &Containers, args: &Ps) -> Result<i32> {
 fn events(containers: &Containers, args: &Events) -> Result<i32> {
     let mut kills = containers.oom_kills(&args.id)?;
     loop {
-        print_line(&containers.stats(&args.id)?)?;
+        print_json_line(&containers.stats(&args.id)?)?;
         if args.stats {
             return Ok(0);
         }
@@ -183,7 +183,7 @@ fn events(containers: &Containers, args: &Events) -> Result<i32> {
         }
         let now = containers.oom_kills(&args.id)?;
         if now > kills {
-            print_line(&serde_json::json!({ "type": "oom", "id": args.id }))?;
+            print_json_line(&serde_json::json!({ "type": "oom", "id": args.id }))?;
         }
         kills = now;
     }

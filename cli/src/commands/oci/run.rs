@@ -7,8 +7,8 @@ use skep_runtime::oci::{Containers, CreateOptions};
 
 use super::warn;
 use crate::args::oci::{Create, Run};
-use crate::context::listening;
-use crate::terminal::{Signals, accompany};
+use crate::context::listen_fds_count;
+use crate::terminal::{Signals, supervise_child};
 
 /// `oci create`
 pub(super) fn create(containers: &Containers, args: &Create, systemd: bool) -> Result<i32> {
@@ -22,7 +22,7 @@ fn options(args: &Create, attended: bool) -> CreateOptions {
         console_socket: args.handles.console_socket.clone(),
         attended,
         pid_file: args.handles.pid_file.clone(),
-        listening: listening(),
+        listening: listen_fds_count(),
         more_files: args.handles.preserve_fds,
         no_pivot: args.no_pivot,
         no_new_keyring: args.no_new_keyring,
@@ -40,10 +40,10 @@ pub(super) fn run(containers: &Containers, args: &Run, systemd: bool) -> Result<
     }
     // Only now, because this process may have re-executed itself until here. Later signals are forwarded to the
     // container.
-    let signals = if args.detach { None } else { Some(Signals::hold_with_children()?) };
+    let signals = if args.detach { None } else { Some(Signals::block_with_sigchld()?) };
     let ended = match (containers.start(id), signals) {
         (Ok(()), None) => return Ok(0),
-        (Ok(()), Some(signals)) => accompany(created.pid, created.terminal, &signals),
+        (Ok(()), Some(signals)) => supervise_child(created.pid, created.terminal, &signals),
         (Err(error), _) => Err(error.into()),
     };
     if !args.keep {

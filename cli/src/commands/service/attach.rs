@@ -11,6 +11,6 @@ use crate::context::Node;
 pub(crate) fn run(node: &Node, args: &Attach) -> Result<i32> {
     let stdin = !args.flags.no_stdin;
     let options = attach::options(&args.flags);
-    let end = session::attended(node, options, async |swarm| Ok(swarm.attach_to_task(&args.task, stdin).await?));
+    let end = session::run_attached(node, options, async |swarm| Ok(swarm.attach_to_task(&args.task, stdin).await?));
     end.map(attach::exit_code)
 }

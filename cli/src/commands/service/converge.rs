@@ -52,7 +52,7 @@ pub(crate) async fn wait_without_rollback(
 /// interrupted it.
 pub(crate) async fn wait(swarm: &Swarm, service: &str, quiet: bool) -> Result<bool> {
     let mut events = swarm.follow_service(service).await?;
-    let mut board = Board::new(Screen::new(quiet));
+    let mut board = ConvergenceView::new(StatusLines::new(quiet));
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         tokio::select! {
@@ -73,38 +73,39 @@ pub(crate) async fn wait(swarm: &Swarm, service: &str, quiet: bool) -> Result<bo
 }
 
 /// Renders convergence events as progress lines.
-struct Board {
-    screen: Screen,
+struct ConvergenceView {
+    screen: StatusLines,
     /// The line number of each slot or node, in order of first appearance.
     places: BTreeMap<String, usize>,
 }
 
-impl Board {
-    fn new(screen: Screen) -> Self {
+impl ConvergenceView {
+    fn new(screen: StatusLines) -> Self {
         Self { screen, places: BTreeMap::new() }
     }
 
     fn show(&mut self, event: Event) {
         match event {
-            Event::RollingBack(why) => self.screen.say("rollback", &why),
-            Event::Updating(words) => self.screen.say("update status", &words),
-            Event::NoTasks => self.screen.say("overall progress", "waiting for new tasks"),
+            Event::RollingBack(why) => self.screen.set_line("rollback", &why),
+            Event::Updating(words) => self.screen.set_line("update status", &words),
+            Event::NoTasks => self.screen.set_line("overall progress", "waiting for new tasks"),
             Event::Tasks(tasks) if tasks.expected <= BARS_MAX => self.tasks(&tasks),
             Event::Tasks(_) => {}
             Event::Overall { running, expected, rolling_back } => {
                 let what = if rolling_back { "rolling back update: " } else { "" };
-                self.screen.say("overall progress", &format!("{what}{running} out of {expected} tasks"));
+                self.screen.set_line("overall progress", &format!("{what}{running} out of {expected} tasks"));
             }
             Event::Verifying(seconds) => {
-                self.screen.say("verify", &format!("Waiting {seconds} seconds to verify that tasks are stable..."));
+                self.screen
+                    .set_line("verify", &format!("Waiting {seconds} seconds to verify that tasks are stable..."));
             }
             Event::Job(job) => self.job(&job),
-            Event::Scheduled(next) => self.screen.end(&format!("next run at {next}")),
-            Event::JobComplete => self.screen.end("job complete"),
-            Event::Unstable => self.screen.say("verify", "Detected task failure"),
-            Event::Canary(words) => self.screen.say("canary", &words),
-            Event::Converged(service) => self.screen.say("verify", &format!("Service {service} converged")),
-            Event::RolledBack(words) => self.screen.say("rollback", &words),
+            Event::Scheduled(next) => self.screen.print_final(&format!("next run at {next}")),
+            Event::JobComplete => self.screen.print_final("job complete"),
+            Event::Unstable => self.screen.set_line("verify", "Detected task failure"),
+            Event::Canary(words) => self.screen.set_line("canary", &words),
+            Event::Converged(service) => self.screen.set_line("verify", &format!("Service {service} converged")),
+            Event::RolledBack(words) => self.screen.set_line("rollback", &words),
         }
     }
 
@@ -113,12 +114,12 @@ impl Board {
         let digits = |number: usize| number.to_string().len();
         let width = digits(*expected);
         match active {
-            None if *expected == 0 => self.screen.say("job progress", "waiting for tasks"),
-            _ => self.screen.say("job progress", &format!("{completed:width$} out of {expected} complete")),
+            None if *expected == 0 => self.screen.set_line("job progress", "waiting for tasks"),
+            _ => self.screen.set_line("job progress", &format!("{completed:width$} out of {expected} complete")),
         }
         if let Some((active, possible)) = active {
             let width = digits(*possible);
-            self.screen.say("active tasks", &format!("{active:width$} out of {possible:width$} tasks"));
+            self.screen.set_line("active tasks", &format!("{active:width$} out of {possible:width$} tasks"));
         }
     }
 
@@ -139,7 +140,7 @@ impl Board {
             }
             let name = task.node.clone().unwrap_or_else(|| format!("{number}/{expected}"));
             if !task.error.is_empty() {
-                self.screen.say(&name, &human::ellipsis(&task.error.replace('\n', " "), 75));
+                self.screen.set_line(&name, &human::ellipsis(&task.error.replace('\n', " "), 75));
             } else if let Some(state) = &task.state {
                 self.screen.progress(&name, state, (task.step, shown.steps));
             }
@@ -148,13 +149,13 @@ impl Board {
 }
 
 /// Named status lines: redrawn in place on a terminal, otherwise printed whenever they change.
-pub(crate) struct Screen {
+pub(crate) struct StatusLines {
     terminal: bool,
     quiet: bool,
     lines: Vec<(String, String)>,
 }
 
-impl Screen {
+impl StatusLines {
     /// The standard output; nothing is shown with `quiet`.
     pub(crate) fn new(quiet: bool) -> Self {
         Self { terminal: std::io::stdout().is_terminal(), quiet, lines: Vec::new() }
@@ -167,19 +168,19 @@ impl Screen {
 
     fn reserve(&mut self, name: &str) {
         if self.terminal && !self.lines.iter().any(|(other, _)| other == name) {
-            self.say(name, " ");
+            self.set_line(name, " ");
         }
     }
 
     fn progress(&mut self, name: &str, state: &str, (step, steps): (usize, usize)) {
         if !self.terminal {
-            return self.say(name, state);
+            return self.set_line(name, state);
         }
-        self.say(name, &format!("{state:STATE_WIDTH$} {}", bar(step, steps)));
+        self.set_line(name, &format!("{state:STATE_WIDTH$} {}", bar(step, steps)));
     }
 
     /// Prints a final message that belongs to no named line.
-    fn end(&self, text: &str) {
+    fn print_final(&self, text: &str) {
         if !self.quiet {
             // Write errors are ignored, as for the other lines.
             writeln!(std::io::stdout(), "{text}").ok();
@@ -187,7 +188,7 @@ impl Screen {
     }
 
     /// Sets the text of the named line, and prints it if it changed.
-    pub(crate) fn say(&mut self, name: &str, text: &str) {
+    pub(crate) fn set_line(&mut self, name: &str, text: &str) {
         if self.quiet {
             return;
         }
@@ -229,7 +230,7 @@ mod tests {
 
     #[test]
     fn slots_are_numbered_as_they_come_until_one_goes() {
-        let mut board = Board::new(Screen { terminal: false, quiet: true, lines: Vec::new() });
+        let mut board = ConvergenceView::new(StatusLines { terminal: false, quiet: true, lines: Vec::new() });
         let tasks = |expected, places: &[&str]| {
             let tasks = places.iter().map(|place| task(place)).collect();
             Event::Tasks(Tasks { expected, on_nodes: false, steps: 9, tasks })

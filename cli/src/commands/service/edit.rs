@@ -12,9 +12,9 @@ use crate::commands::container::request::{device, security_options};
 use crate::parse::env;
 
 /// Converts the flags to a service edit.
-pub(crate) fn of_flags(args: &Update) -> Result<Edit> {
+pub(crate) fn from_flags(args: &Update) -> Result<Edit> {
     let mut set = ServiceSpec::default();
-    spec::common(&mut set, &args.common)?;
+    spec::apply_common_flags(&mut set, &args.common)?;
     let container = set.task_template.container_spec.get_or_insert_default();
     container.image.clone_from(&args.image);
     container.args.clone_from(&args.args);
@@ -22,29 +22,29 @@ pub(crate) fn of_flags(args: &Update) -> Result<Edit> {
     let addresses = |addresses: &[std::net::IpAddr]| addresses.iter().map(ToString::to_string).collect::<Vec<_>>();
     Ok(Edit {
         set,
-        labels: pairs(&args.label_rm, &args.label_add),
+        labels: pairs_change(&args.label_rm, &args.label_add),
         ports: Change { removed: ports(&args.publish_rm), added: ports(&args.publish_add) },
-        constraints: list(&args.constraint_rm, &args.constraint_add),
+        constraints: list_change(&args.constraint_rm, &args.constraint_add),
         preferences: Change { removed: args.placement_pref_rm.clone(), added: args.placement_pref_add.clone() },
         generic_resources: Change {
             removed: args.generic_resource_rm.clone(),
             added: args.generic_resource_add.clone(),
         },
         networks: Change { removed: args.network_rm.clone(), added: networks.collect::<Result<_>>()? },
-        container_labels: pairs(&args.container_label_rm, &args.container_label_add),
+        container_labels: pairs_change(&args.container_label_rm, &args.container_label_add),
         env: Change {
             removed: args.env_rm.clone(),
             added: env::merged(&[], &args.env_add).map_err(|error| anyhow!(error))?,
         },
-        groups: list(&args.group_rm, &args.group_add),
+        groups: list_change(&args.group_rm, &args.group_add),
         dns_nameservers: Change { removed: addresses(&args.dns_rm), added: addresses(&args.dns_add) },
-        dns_search: list(&args.dns_search_rm, &args.dns_search_add),
-        dns_options: list(&args.dns_option_rm, &args.dns_option_add),
+        dns_search: list_change(&args.dns_search_rm, &args.dns_search_add),
+        dns_options: list_change(&args.dns_option_rm, &args.dns_option_add),
         hosts: Change {
             removed: args.host_rm.iter().map(|text| removed_host(text)).collect(),
             added: args.host_add.iter().map(|(name, address)| host(name, address)).collect(),
         },
-        sysctls: pairs(&names(&args.sysctl_rm), &args.sysctl_add),
+        sysctls: pairs_change(&names(&args.sysctl_rm), &args.sysctl_add),
         ulimits: Change { removed: names(&args.ulimit_rm), added: args.ulimit_add.iter().map(spec::ulimit).collect() },
         cap_add: args.common.cap_add.clone(),
         cap_drop: args.common.cap_drop.clone(),
@@ -67,11 +67,11 @@ pub(crate) fn of_flags(args: &Update) -> Result<Edit> {
     })
 }
 
-fn list(removed: &[String], added: &[String]) -> Change<String, String> {
+fn list_change(removed: &[String], added: &[String]) -> Change<String, String> {
     Change { removed: removed.to_vec(), added: added.to_vec() }
 }
 
-fn pairs(removed: &[String], added: &[String]) -> Change<String, (String, String)> {
+fn pairs_change(removed: &[String], added: &[String]) -> Change<String, (String, String)> {
     Change { removed: removed.to_vec(), added: env::pairs(added).into_iter().collect() }
 }
 
@@ -103,7 +103,7 @@ mod tests {
     fn read(line: &str) -> Edit {
         let words: Vec<std::ffi::OsString> = line.split(' ').map(Into::into).collect();
         match usage::parse(&words).unwrap().command {
-            Some(Command::Service(service::Command::Update(args))) => of_flags(&args).unwrap(),
+            Some(Command::Service(service::Command::Update(args))) => from_flags(&args).unwrap(),
             other => panic!("{other:?}"),
         }
     }

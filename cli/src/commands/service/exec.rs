@@ -20,12 +20,12 @@ pub(crate) fn run(node: &Node, args: Exec) -> Result<i32> {
         }),
         false => {
             let own_end = Options { detach_keys: args.flags.detach_keys, forward: Forward::Always };
-            session::attended(node, own_end, async |swarm| Ok(swarm.exec_in_task(&task, options).await?))
+            session::run_attached(node, own_end, async |swarm| Ok(swarm.exec_in_task(&task, options).await?))
                 .map(exec::exit_code)
         }
     };
     outcome.map_err(|error| {
         let code = error.downcast_ref::<skep_engine::Error>().map(skep_engine::Error::exit_code);
-        exec::refusal(&error, code)
+        exec::exec_failure(&error, code)
     })
 }

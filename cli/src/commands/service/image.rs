@@ -1,7 +1,7 @@
 //! Formats a service's image name for display.
 
 /// An image as lists show it: without its digest, when it has a tag.
-pub(crate) fn shown(image: &str) -> String {
+pub(crate) fn display_name(image: &str) -> String {
     match image.split_once('@') {
         Some((tagged, _)) if tagged.rsplit('/').next().is_some_and(|last| last.contains(':')) => tagged.to_owned(),
         _ => image.to_owned(),
@@ -14,8 +14,8 @@ mod tests {
 
     #[test]
     fn lists_leave_digests_out() {
-        assert_eq!(shown("nginx:latest@sha256:ab"), "nginx:latest");
-        assert_eq!(shown("nginx@sha256:ab"), "nginx@sha256:ab");
-        assert_eq!(shown("h:5000/nginx"), "h:5000/nginx");
+        assert_eq!(display_name("nginx:latest@sha256:ab"), "nginx:latest");
+        assert_eq!(display_name("nginx@sha256:ab"), "nginx@sha256:ab");
+        assert_eq!(display_name("h:5000/nginx"), "h:5000/nginx");
     }
 }

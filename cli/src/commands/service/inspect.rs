@@ -5,7 +5,7 @@ use serde_json::Value;
 use skep_engine::docker::service::Service;
 use skep_engine::services::insert_defaults;
 
-use super::{get, pretty};
+use super::{find_service, pretty};
 use crate::args::service::Inspect;
 use crate::context::{self, Node};
 use crate::failure;
@@ -18,7 +18,7 @@ pub(crate) fn run(node: &Node, args: &Inspect) -> Result<i32> {
         let swarm = node.engine().swarm().await?;
         let mut found = Vec::new();
         for name in &args.services {
-            match get(&swarm, name).await {
+            match find_service(&swarm, name).await {
                 Ok(service) => found.push(service),
                 Err(error) => {
                     eprintln!("{}", failure::describe(&error).message);
@@ -30,30 +30,33 @@ pub(crate) fn run(node: &Node, args: &Inspect) -> Result<i32> {
         Ok((found, networks))
     })?;
     if args.pretty {
-        let pages: Vec<String> = services.iter().map(|service| pretty::page(service, &networks)).collect();
+        let pages: Vec<String> = services.iter().map(|service| pretty::format_service(service, &networks)).collect();
         output::print(&pages.join("\n"))?;
     } else {
-        output::inspect(&services.into_iter().map(shown).collect::<Result<Vec<_>>>()?, args.format.as_deref())?;
+        output::inspect(
+            &services.into_iter().map(to_json_with_defaults).collect::<Result<Vec<_>>>()?,
+            args.format.as_deref(),
+        )?;
     }
     Ok(code)
 }
 
 /// The service as JSON with defaults filled in, as the Docker CLI requests it.
-fn shown(mut service: Service) -> Result<Value> {
+fn to_json_with_defaults(mut service: Service) -> Result<Value> {
     insert_defaults(&mut service.spec);
     Ok(serde_json::to_value(service)?)
 }
 
 /// A service as Docker's inspect JSON.
-pub(crate) fn object(node: &Node, name: &str) -> Result<Value> {
+pub(crate) fn inspect_json(node: &Node, name: &str) -> Result<Value> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        shown(get(&swarm, name).await?)
+        to_json_with_defaults(find_service(&swarm, name).await?)
     })
 }
 
 /// A task as Docker's inspect JSON.
-pub(crate) fn task(node: &Node, name: &str) -> Result<Value> {
+pub(crate) fn inspect_task_json(node: &Node, name: &str) -> Result<Value> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         Ok(serde_json::to_value(swarm.task(name).await?)?)

@@ -18,9 +18,10 @@ const PROTOCOLS: [&str; 3] = ["tcp", "udp", "sctp"];
 
 /// `service ls`
 pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
-    let request = ListServices { filters: filter::all(&args.list.filter) };
+    let request = ListServices { filters: filter::to_filters(&args.list.filter) };
     request.check()?;
-    let found = context::block_on_here(async { Ok(node.engine().swarm().await?.list_services(&request).await?) })?;
+    let found =
+        context::block_on_current_thread(async { Ok(node.engine().swarm().await?.list_services(&request).await?) })?;
     print(&found, &args.list)
 }
 
@@ -51,7 +52,7 @@ fn row(service: &Service) -> Value {
         "Name": service.name(),
         "Mode": service.spec.mode_word(),
         "Replicas": replicas(service),
-        "Image": image.map(image::shown).unwrap_or_default(),
+        "Image": image.map(image::display_name).unwrap_or_default(),
         "Ports": ports(service),
         "Label": service.spec.labels,
     })
@@ -81,7 +82,7 @@ fn ports(service: &Service) -> String {
     let mut ports: Vec<&PortConfig> = ports.filter(|port| port.publish_mode.as_deref() == Some("ingress")).collect();
     let rank = |port: &PortConfig| PROTOCOLS.iter().position(|protocol| *protocol == protocol_of(port));
     ports.sort_by_key(|port| (rank(port), port.published_port));
-    merged(ports)
+    format_port_ranges(ports)
 }
 
 fn protocol_of(port: &PortConfig) -> &str {
@@ -89,7 +90,7 @@ fn protocol_of(port: &PortConfig) -> &str {
 }
 
 /// `*:8080->80/tcp`; consecutive ports are merged into a range.
-pub(crate) fn merged<'a>(ports: impl IntoIterator<Item = &'a PortConfig>) -> String {
+pub(crate) fn format_port_ranges<'a>(ports: impl IntoIterator<Item = &'a PortConfig>) -> String {
     let numbers = |port: &PortConfig| (port.published_port.unwrap_or_default(), port.target_port.unwrap_or_default());
     let mut ranges: Vec<(&PortConfig, u32)> = Vec::new();
     for port in ports {
@@ -128,12 +129,15 @@ mod tests {
             target_port: Some(target),
             ..PortConfig::default()
         };
-        assert_eq!(merged(&[port(8080, 80)]), "*:8080->80/tcp");
+        assert_eq!(format_port_ranges(&[port(8080, 80)]), "*:8080->80/tcp");
         let at_home = |port| PortConfig { host_ip: Some("127.0.0.1".to_owned()), ..port };
-        assert_eq!(merged(&[port(80, 80), at_home(port(81, 81))]), "*:80->80/tcp, 127.0.0.1:81->81/tcp");
+        assert_eq!(format_port_ranges(&[port(80, 80), at_home(port(81, 81))]), "*:80->80/tcp, 127.0.0.1:81->81/tcp");
         let far = PortConfig { host_ip: Some("2001:db8::1".to_owned()), ..port(80, 80) };
-        assert_eq!(merged(&[far]), "[2001:db8::1]:80->80/tcp");
-        assert_eq!(merged(&[port(8080, 80), port(8081, 81), port(9000, 90)]), "*:8080-8081->80-81/tcp, *:9000->90/tcp");
+        assert_eq!(format_port_ranges(&[far]), "[2001:db8::1]:80->80/tcp");
+        assert_eq!(
+            format_port_ranges(&[port(8080, 80), port(8081, 81), port(9000, 90)]),
+            "*:8080-8081->80-81/tcp, *:9000->90/tcp"
+        );
     }
 
     #[test]

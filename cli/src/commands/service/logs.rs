@@ -8,21 +8,21 @@ use jiff::Timestamp;
 use skep_engine::log_details;
 use skep_engine::services::logs::{ReadServiceLogs, ServiceLog, ServiceLogLine};
 use skep_engine::swarm::Swarm;
-use skep_engine::time::moment;
+use skep_engine::time::parse_time_arg;
 
 use crate::args::service::Logs;
-use crate::commands::container::logs::{tail, write};
+use crate::commands::container::logs::{parse_tail, write_prefixed_line};
 use crate::context::{self, Node};
 use crate::format::human;
 
 /// `service logs`
 pub(crate) fn run(node: &Node, args: &Logs) -> Result<i32> {
-    let since = args.since.as_deref().map(|text| moment(text, Timestamp::now())).transpose()?;
-    let asked = ReadServiceLogs { follow: args.follow, tail: tail(&args.tail)?, since, stream: None };
+    let since = args.since.as_deref().map(|text| parse_time_arg(text, Timestamp::now())).transpose()?;
+    let asked = ReadServiceLogs { follow: args.follow, tail: parse_tail(&args.tail)?, since, stream: None };
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let mut lines = swarm.service_logs(&args.service, &asked).await?;
-        let mut names = Names::new(&swarm, args);
+        let mut names = PrefixResolver::new(&swarm, args);
         while let Some(line) = lines.next().await {
             let line = match line? {
                 ServiceLog::Line(line) => line,
@@ -33,7 +33,7 @@ pub(crate) fn run(node: &Node, args: &Logs) -> Result<i32> {
             };
             let time = if args.timestamps { format!("{} ", human::rfc3339(line.time)) } else { String::new() };
             let before = time + &names.prefix(&line).await + &names.details(&line).await;
-            if !write(line.stream, &before, &line.line)? {
+            if !write_prefixed_line(line.stream, &before, &line.line)? {
                 return Ok(0);
             }
         }
@@ -42,7 +42,7 @@ pub(crate) fn run(node: &Node, args: &Logs) -> Result<i32> {
 }
 
 /// Builds line prefixes such as `web.1.abc123@node1    | `. Each name is looked up once, at its first line.
-struct Names<'a> {
+struct PrefixResolver<'a> {
     swarm: &'a Swarm,
     args: &'a Logs,
     services: BTreeMap<String, String>,
@@ -52,7 +52,7 @@ struct Names<'a> {
     width: usize,
 }
 
-impl<'a> Names<'a> {
+impl<'a> PrefixResolver<'a> {
     fn new(swarm: &'a Swarm, args: &'a Logs) -> Self {
         let (services, nodes, slots) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         Self { swarm, args, services, nodes, slots, details: BTreeMap::new(), width: 0 }

@@ -38,7 +38,7 @@ pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
         Command::Attach(args) => attach::run(node, &args),
         Command::Cp(args) => copy::run(node, &args),
         Command::Create(args) => create::run(node, *args),
-        Command::Events(args) => events::of_services(node, &args),
+        Command::Events(args) => events::run_service_events(node, &args),
         Command::Exec(args) => exec::run(node, args),
         Command::Inspect(args) => inspect::run(node, &args),
         Command::Logs(args) => logs::run(node, &args),
@@ -50,13 +50,13 @@ pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
         Command::Rm(args) => remove::run(node, &args),
         Command::Rollback(args) => update::step(node, &args, Step::RollBack),
         Command::Scale(args) => scale::run(node, &args),
-        Command::Top(args) => top::of_services(node, &args),
+        Command::Top(args) => top::run_service_top(node, &args),
         Command::Update(args) => update::run(node, &args),
     }
 }
 
 /// Looks up a service; a missing one gives `no such service` instead of the usual message.
-async fn get(swarm: &Swarm, name: &str) -> Result<Service> {
+async fn find_service(swarm: &Swarm, name: &str) -> Result<Service> {
     swarm.service(name).await.map_err(|error| match error.kind() {
         ErrorKind::NotFound => anyhow!("no such service: {name}"),
         _ => error.into(),

@@ -9,7 +9,7 @@ use skep_engine::docker::create::HealthConfig;
 use skep_engine::docker::mount::{Driver, Mount};
 use skep_engine::docker::network::Network;
 use skep_engine::docker::service::{
-    Amounts, ContainerSpec, Dependency, FileReference, KeptPort, Mode, PortConfig, Ratio, ResourceRequirements,
+    Amounts, ConflictingPort, ContainerSpec, Dependency, FileReference, Mode, PortConfig, Ratio, ResourceRequirements,
     RestartPolicy, Schedule, Service, TaskSpec, UpdateConfig,
 };
 use skep_engine::services::{GRACE_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
@@ -21,7 +21,7 @@ use crate::parse::placement::{preference_text, resource_texts};
 const MONITOR_NS: i64 = 5_000_000_000;
 
 /// Formats a service in human-readable form.
-pub(crate) fn page(service: &Service, networks: &[Network]) -> String {
+pub(crate) fn format_service(service: &Service, networks: &[Network]) -> String {
     let mut text = String::new();
     // Writing to a string does not fail.
     write_page(&mut text, service, networks).ok();
@@ -29,20 +29,20 @@ pub(crate) fn page(service: &Service, networks: &[Network]) -> String {
 }
 
 /// The field's text, or an empty string.
-fn said(field: &Option<String>) -> &str {
+fn or_empty(field: &Option<String>) -> &str {
     field.as_deref().unwrap_or_default()
 }
 
 /// One line for each setting that is not empty.
-fn lines(indent: &str, settings: &[(&str, Value)]) -> String {
-    let worded = settings.iter().map(|(title, value)| (title, in_words(value)));
+fn format_settings(indent: &str, settings: &[(&str, Value)]) -> String {
+    let worded = settings.iter().map(|(title, value)| (title, format_setting(value)));
     let set = worded.filter(|(_, words)| !words.is_empty());
     set.map(|(title, words)| format!("{indent}{title}:\t{words}\n")).collect::<Vec<_>>().concat()
 }
 
 /// Formats a setting and its nested values; empty if it is missing, empty or false.
-fn in_words(value: &Value) -> String {
-    let part = |(name, inner): (&String, &Value)| match (name.as_str(), inner, in_words(inner)) {
+fn format_setting(value: &Value) -> String {
+    let part = |(name, inner): (&String, &Value)| match (name.as_str(), inner, format_setting(inner)) {
         ("Mode", Value::Number(mode), _) => Some(format!("Mode={:04o}", mode.as_u64()?)),
         (_, _, words) if words.is_empty() && !inner.is_string() => None,
         (_, Value::Array(_) | Value::Object(_), words) => Some(format!("{name}=[{words}]")),
@@ -52,13 +52,13 @@ fn in_words(value: &Value) -> String {
         Value::Null | Value::Bool(false) => String::new(),
         Value::Bool(true) | Value::Number(_) => value.to_string(),
         Value::String(text) => text.clone(),
-        Value::Array(list) => list.iter().map(in_words).collect::<Vec<_>>().join(", "),
+        Value::Array(list) => list.iter().map(format_setting).collect::<Vec<_>>().join(", "),
         Value::Object(parts) => parts.iter().filter_map(part).collect::<Vec<_>>().join(" "),
     }
 }
 
 /// A time in nanoseconds, unless it is the `default`.
-fn period(time: Option<i64>, default: Option<i64>) -> Value {
+fn non_default_duration(time: Option<i64>, default: Option<i64>) -> Value {
     json!(time.filter(|time| Some(*time) != default).map(duration::display))
 }
 
@@ -77,7 +77,7 @@ fn write_page(text: &mut String, service: &Service, networks: &[Network]) -> std
     autoscale(text, service)?;
     update_status(text, service)?;
     let task = &spec.task_template;
-    order(text, spec.after.as_deref().unwrap_or_default())?;
+    write_dependencies(text, spec.after.as_deref().unwrap_or_default())?;
     placement(text, task)?;
     if task.single == Some(true) {
         writeln!(text, " Single:\ttrue")?;
@@ -86,7 +86,7 @@ fn write_page(text: &mut String, service: &Service, networks: &[Network]) -> std
         writeln!(text, " Volume Affinity:\ttrue")?;
     }
     let moves = [("Rebalance", json!(spec.rebalance)), ("Rebalance Parallelism", json!(spec.rebalance_parallelism))];
-    text.push_str(&lines(" ", &moves));
+    text.push_str(&format_settings(" ", &moves));
     restart_policy(text, task.restart_policy.as_ref())?;
     if !spec.mode.is_job() {
         update_config(text, "UpdateConfig", spec.update_config.as_ref(), "Update")?;
@@ -94,15 +94,15 @@ fn write_page(text: &mut String, service: &Service, networks: &[Network]) -> std
     }
     let own = task.container_spec.clone().unwrap_or_default();
     container(text, &own)?;
-    text.push_str(&surroundings(&own, task));
-    confinement(text, &own)?;
+    text.push_str(&format_extra_settings(&own, task));
+    write_privileges(text, &own)?;
     mounts(text, own.mounts.as_deref().unwrap_or_default())?;
-    files(text, "Configs", own.configs.as_deref().unwrap_or_default())?;
-    files(text, "Secrets", own.secrets.as_deref().unwrap_or_default())?;
+    write_file_references(text, "Configs", own.configs.as_deref().unwrap_or_default())?;
+    write_file_references(text, "Secrets", own.secrets.as_deref().unwrap_or_default())?;
     log_driver(text, task.log_driver.as_ref())?;
     resources(text, &task.resources.clone().unwrap_or_default())?;
-    attached(text, task, networks)?;
-    let mode = spec.endpoint_spec.as_ref().map_or("", |endpoint| said(&endpoint.mode));
+    write_networks(text, task, networks)?;
+    let mode = spec.endpoint_spec.as_ref().map_or("", |endpoint| or_empty(&endpoint.mode));
     writeln!(text, "Endpoint Mode:\t{mode}")?;
     if let Some(balance) = spec.endpoint_spec.as_ref().and_then(|endpoint| endpoint.balance.as_ref()) {
         writeln!(text, " Balance:\t{balance}")?;
@@ -112,7 +112,7 @@ fn write_page(text: &mut String, service: &Service, networks: &[Network]) -> std
     }
     ports(text, service.endpoint.ports.as_deref().unwrap_or_default())?;
     for kept in service.endpoint.kept_ports.iter().flatten() {
-        let KeptPort { hostname, protocol, published_port: port, .. } = kept;
+        let ConflictingPort { hostname, protocol, published_port: port, .. } = kept;
         writeln!(text, " Not on node {hostname}: a program of its own listens on {port}/{protocol}")?;
     }
     health_check(text, own.healthcheck.as_ref())?;
@@ -142,7 +142,7 @@ fn mode(text: &mut String, mode: &Mode) -> std::fmt::Result {
 fn job_status(text: &mut String, service: &Service) -> std::fmt::Result {
     let Some(status) = &service.job_status else { return Ok(()) };
     writeln!(text, "JobStatus:\n Iteration:\t{}", status.job_iteration.index)?;
-    if let Some(last) = docker::moment(said(&status.last_execution)) {
+    if let Some(last) = docker::parse_json_time(or_empty(&status.last_execution)) {
         writeln!(text, " Last Execution:\t{}", human::ago(last, jiff::Timestamp::now()))?;
     }
     if let Some(next) = &status.next_execution {
@@ -160,7 +160,7 @@ fn job_status(text: &mut String, service: &Service) -> std::fmt::Result {
 fn schedule(text: &mut String, schedule: Option<&Schedule>) -> std::fmt::Result {
     let Some(schedule) = schedule else { return Ok(()) };
     let zone = schedule.time_zone.as_deref().unwrap_or("UTC");
-    writeln!(text, "Schedule:\t{} ({zone})\n Overlap:\t{}", said(&schedule.cron), said(&schedule.overlap))?;
+    writeln!(text, "Schedule:\t{} ({zone})\n Overlap:\t{}", or_empty(&schedule.cron), or_empty(&schedule.overlap))?;
     match schedule.history {
         Some(runs) => writeln!(text, " History:\t{runs}"),
         None => Ok(()),
@@ -187,22 +187,22 @@ fn autoscale(text: &mut String, service: &Service) -> std::fmt::Result {
 
 fn update_status(text: &mut String, service: &Service) -> std::fmt::Result {
     let Some(status) = &service.update_status else { return Ok(()) };
-    writeln!(text, "UpdateStatus:\n State:\t\t{}", said(&status.state))?;
+    writeln!(text, "UpdateStatus:\n State:\t\t{}", or_empty(&status.state))?;
     let now = jiff::Timestamp::now();
-    if let Some(started) = docker::moment(said(&status.started_at)) {
+    if let Some(started) = docker::parse_json_time(or_empty(&status.started_at)) {
         writeln!(text, " Started:\t{}", human::ago(started, now))?;
     }
-    if let Some(completed) = docker::moment(said(&status.completed_at)) {
+    if let Some(completed) = docker::parse_json_time(or_empty(&status.completed_at)) {
         writeln!(text, " Completed:\t{}", human::ago(completed, now))?;
     }
-    writeln!(text, " Message:\t{}", said(&status.message))
+    writeln!(text, " Message:\t{}", or_empty(&status.message))
 }
 
-fn order(text: &mut String, after: &[Dependency]) -> std::fmt::Result {
+fn write_dependencies(text: &mut String, after: &[Dependency]) -> std::fmt::Result {
     if after.is_empty() {
         return Ok(());
     }
-    let one = |before: &Dependency| format!("{}={}", before.service, said(&before.condition));
+    let one = |before: &Dependency| format!("{}={}", before.service, or_empty(&before.condition));
     writeln!(text, "After:\t\t{}", after.iter().map(one).collect::<Vec<_>>().join(" "))
 }
 
@@ -226,12 +226,12 @@ fn restart_policy(text: &mut String, policy: Option<&RestartPolicy>) -> std::fmt
     let Some(policy) = policy else { return Ok(()) };
     let settings = [
         ("Condition", json!(policy.condition.as_deref().filter(|word| *word != "any"))),
-        ("Delay", period(policy.delay, Some(RESTART_DELAY_DEFAULT_NS))),
-        ("Max delay", period(policy.max_delay, None)),
+        ("Delay", non_default_duration(policy.delay, Some(RESTART_DELAY_DEFAULT_NS))),
+        ("Max delay", non_default_duration(policy.max_delay, None)),
         ("Max attempts", json!(policy.max_attempts.filter(|attempts| *attempts > 0))),
-        ("Window", period(policy.window, Some(0))),
+        ("Window", non_default_duration(policy.window, Some(0))),
     ];
-    let set = lines(" ", &settings);
+    let set = format_settings(" ", &settings);
     if set.is_empty() { Ok(()) } else { write!(text, "RestartPolicy:\n{set}") }
 }
 
@@ -263,7 +263,7 @@ fn update_config(text: &mut String, title: &str, config: Option<&UpdateConfig>, 
 }
 
 fn container(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
-    writeln!(text, "ContainerSpec:\n Image:\t\t{}", said(&spec.image))?;
+    writeln!(text, "ContainerSpec:\n Image:\t\t{}", or_empty(&spec.image))?;
     let words = |text: &mut String, title: &str, list: &Option<Vec<String>>| match list {
         None => Ok(()),
         Some(list) => writeln!(text, " {title}:\t\t{}", list.join(" ")),
@@ -289,7 +289,7 @@ fn container(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
 }
 
 /// Container settings that Docker's `--pretty` output omits.
-fn surroundings(spec: &ContainerSpec, task: &TaskSpec) -> String {
+fn format_extra_settings(spec: &ContainerSpec, task: &TaskSpec) -> String {
     let mut privileges = spec.privileges.clone().unwrap_or_default();
     if let Some(seccomp) = &mut privileges.seccomp {
         // The profile is too long to print.
@@ -304,18 +304,18 @@ fn surroundings(spec: &ContainerSpec, task: &TaskSpec) -> String {
         ("Terminal", json!(spec.tty)),
         ("Open stdin", json!(spec.open_stdin)),
         ("Read only", json!(spec.read_only)),
-        ("Stop drain", period(task.stop_drain, None)),
+        ("Stop drain", non_default_duration(task.stop_drain, None)),
         ("Stop signal", json!(spec.stop_signal)),
-        ("Stop grace period", period(spec.stop_grace_period, Some(GRACE_DEFAULT_NS))),
+        ("Stop grace period", non_default_duration(spec.stop_grace_period, Some(GRACE_DEFAULT_NS))),
         ("OOM score adj", json!(spec.oom_score_adj)),
         ("Privileges", json!(privileges)),
         ("Security options", json!(spec.security_opt)),
     ];
-    lines(" ", &settings)
+    format_settings(" ", &settings)
 }
 
 /// Writes privileges, namespace modes, capabilities, sysctls, ulimits and devices.
-fn confinement(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
+fn write_privileges(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
     if spec.privileged == Some(true) {
         writeln!(text, " Privileged:\ttrue")?;
     }
@@ -346,7 +346,7 @@ fn confinement(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
         writeln!(text, "Ulimits:")?;
         for limit in ulimits {
             let (soft, hard) = (limit.soft.unwrap_or_default(), limit.hard.unwrap_or_default());
-            writeln!(text, " {}: {soft}:{hard}", said(&limit.name))?;
+            writeln!(text, " {}: {soft}:{hard}", or_empty(&limit.name))?;
         }
     }
     if let Some(devices) = &spec.devices {
@@ -365,7 +365,7 @@ fn confinement(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
 
 fn log_driver(text: &mut String, driver: Option<&Driver>) -> std::fmt::Result {
     let Some(driver) = driver else { return Ok(()) };
-    writeln!(text, "Log Driver:\n Name:\t\t{}", said(&driver.name))?;
+    writeln!(text, "Log Driver:\n Name:\t\t{}", or_empty(&driver.name))?;
     let Some(options) = driver.options.as_ref().filter(|options| !options.is_empty()) else { return Ok(()) };
     writeln!(text, " LogOpts:")?;
     for (name, value) in options {
@@ -393,12 +393,12 @@ fn health_check(text: &mut String, check: Option<&HealthConfig>) -> std::fmt::Re
     test.iter().try_for_each(|word| writeln!(text, "\t Test = {word}"))
 }
 
-fn files(text: &mut String, title: &str, files: &[FileReference]) -> std::fmt::Result {
+fn write_file_references(text: &mut String, title: &str, files: &[FileReference]) -> std::fmt::Result {
     if !files.is_empty() {
         writeln!(text, "{title}:")?;
     }
     for file in files {
-        let target = file.file.as_ref().map_or("", |target| said(&target.name));
+        let target = file.file.as_ref().map_or("", |target| or_empty(&target.name));
         let source = file.config_name.as_deref().or(file.secret_name.as_deref()).unwrap_or_default();
         writeln!(text, " Target:\t{target}\n  Source:\t{source}")?;
         let own = file.file.clone().unwrap_or_default();
@@ -408,7 +408,7 @@ fn files(text: &mut String, title: &str, files: &[FileReference]) -> std::fmt::R
             ("Mode", json!(own.mode.filter(|mode| *mode != 0o444).map(|mode| format!("{mode:04o}")))),
             ("On change", json!(file.on_change)),
         ];
-        text.push_str(&lines("  ", &settings));
+        text.push_str(&format_settings("  ", &settings));
     }
     Ok(())
 }
@@ -432,7 +432,7 @@ fn mounts(text: &mut String, mounts: &[Mount]) -> std::fmt::Result {
             json!(mount.image_options),
             json!(mount.tmpfs_options),
         ];
-        text.push_str(&lines("  ", &options.map(|options| ("Options", options))));
+        text.push_str(&format_settings("  ", &options.map(|options| ("Options", options))));
     }
     Ok(())
 }
@@ -469,20 +469,20 @@ fn resources(text: &mut String, requirements: &ResourceRequirements) -> std::fmt
         ("Memory swap", json!(requirements.swap_bytes.map(size))),
         ("Swappiness", json!(requirements.memory_swappiness)),
     ];
-    text.write_str(&lines(" ", &swap))
+    text.write_str(&format_settings(" ", &swap))
 }
 
-fn attached(text: &mut String, task: &TaskSpec, networks: &[Network]) -> std::fmt::Result {
+fn write_networks(text: &mut String, task: &TaskSpec, networks: &[Network]) -> std::fmt::Result {
     let Some(attached) = &task.networks else { return Ok(()) };
     let name = |target: &str| {
         let network = networks.iter().find(|network| network.id == target);
         network.map_or_else(|| target.to_owned(), |network| network.name.clone())
     };
-    let names: Vec<String> = attached.iter().map(|network| name(said(&network.target))).collect();
+    let names: Vec<String> = attached.iter().map(|network| name(or_empty(&network.target))).collect();
     writeln!(text, "Networks: {}", names.join(" "))?;
     for (name, it) in names.iter().zip(attached) {
         let options = json!({"Aliases": it.aliases, "DriverOpts": it.driver_opts, "Address": it.virtual_address});
-        text.push_str(&lines(" ", &[(name.as_str(), options)]));
+        text.push_str(&format_settings(" ", &[(name.as_str(), options)]));
     }
     Ok(())
 }
@@ -496,9 +496,9 @@ fn ports(text: &mut String, ports: &[PortConfig]) -> std::fmt::Result {
             text,
             " PublishedPort = {}\n  Protocol = {}\n  TargetPort = {}\n  PublishMode = {}",
             port.published_port.unwrap_or_default(),
-            said(&port.protocol),
+            or_empty(&port.protocol),
             port.target_port.unwrap_or_default(),
-            said(&port.publish_mode)
+            or_empty(&port.publish_mode)
         )?;
         if let Some(address) = &port.host_ip {
             writeln!(text, "  HostIP = {address}")?;
@@ -525,7 +525,7 @@ mod tests {
         let Command::Service(service::Command::Create(args)) = usage::parse(&words).ok()?.command? else { return None };
         let mut service = Service { spec: spec::from_flags(&args).ok()?, ..Service::default() };
         service.endpoint.ports = service.spec.endpoint_spec.clone()?.ports;
-        Some(page(&service, &[]))
+        Some(format_service(&service, &[]))
     }
 
     #[test]
@@ -569,7 +569,7 @@ mod tests {
     fn nodes_without_a_published_port_are_shown() {
         let kept = serde_json::json!([{"Hostname": "node2", "Protocol": "tcp", "PublishedPort": 22}]);
         let service = serde_json::json!({"Endpoint": {"KeptPorts": kept}});
-        let page = page(&serde_json::from_value(service).unwrap(), &[]);
+        let page = format_service(&serde_json::from_value(service).unwrap(), &[]);
         assert!(page.contains(" Not on node node2: a program of its own listens on 22/tcp\n"), "{page}");
     }
 
@@ -586,7 +586,7 @@ mod tests {
             "LogDriver": {"Name": "json-file", "Options": {"max-size": "1m"}},
         }}}))
         .unwrap();
-        let page = page(&service, &[]);
+        let page = format_service(&service, &[]);
         for words in [
             " Pre stop:\tsync -f\n",
             "Privileged:\ttrue\n PID mode:\thost\nCapabilities:\n Add: CAP_NET_ADMIN\n",

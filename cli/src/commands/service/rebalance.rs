@@ -17,7 +17,7 @@ pub(crate) fn run(node: &Node, args: &Rebalance) -> Result<i32> {
             return Ok(0);
         }
         tokio::select! {
-            moved = swarm.rebalanced(&asked.id) => match moved? {
+            moved = swarm.wait_for_rebalance(&asked.id) => match moved? {
                 0 => output::line(format!("{name}: no task moved: each is where a new one would go, or failed there"))?,
                 1 => output::line(format!("{name}: 1 task moved"))?,
                 moved => output::line(format!("{name}: {moved} tasks moved"))?,

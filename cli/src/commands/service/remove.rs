@@ -10,6 +10,6 @@ use crate::failure;
 pub(crate) fn run(node: &Node, args: &Remove) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        failure::each_named(&args.services, async |name| swarm.remove_service(name).await).await
+        failure::for_each_name_async(&args.services, async |name| swarm.remove_service(name).await).await
     })
 }

@@ -10,25 +10,25 @@ use crate::context::{self, Node};
 use crate::terminal::{self, End, Options, Signals};
 
 /// How long to wait for the remote end to learn that the session ended. A partitioned node never does.
-const FAREWELL: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Opens a session and relays the terminal until it ends.
 ///
 /// # Errors
 /// It cannot be opened, or breaks.
-pub(super) fn attended(
+pub(super) fn run_attached(
     node: &Node,
     options: Options,
     open: impl AsyncFnOnce(&Swarm) -> Result<TaskSession>,
 ) -> Result<End> {
     // Block signals before the async runtime starts its threads, which would otherwise receive them.
-    let signals = Signals::hold()?;
+    let signals = Signals::block()?;
     context::block_on(async {
         let opening = async { open(&node.engine().swarm().await?).await };
         // Cancel safe: a session that is still opening is abandoned.
         let opened = tokio::select! {
             opened = opening => opened?,
-            signal = signals.ending() => return Ok(End::Signalled(signal)),
+            signal = signals.wait_for_termination() => return Ok(End::Signalled(signal)),
         };
         for warning in &opened.warnings {
             eprintln!("WARNING: {warning}");
@@ -36,13 +36,13 @@ pub(super) fn attended(
         let TaskSession { session, carrying, .. } = opened;
         let (over, is_over) = tokio::sync::oneshot::channel::<()>();
         let attending = async {
-            let end = tokio::task::spawn_blocking(move || terminal::attend(session, signals, &options)).await;
+            let end = tokio::task::spawn_blocking(move || terminal::relay_session(session, signals, &options)).await;
             drop(over);
             end
         };
         let given_up = async {
             is_over.await.ok();
-            tokio::time::sleep(FAREWELL).await;
+            tokio::time::sleep(CLOSE_TIMEOUT).await;
         };
         // Cancel safe: only the tunnel is dropped.
         let carrying = async {

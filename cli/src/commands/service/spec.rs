@@ -17,7 +17,7 @@ use crate::commands::container::request::{device, security_options};
 use crate::parse::env;
 use crate::parse::network::NetworkSpec;
 
-fn said<T>(result: Result<T, String>) -> Result<T> {
+fn into_anyhow<T>(result: Result<T, String>) -> Result<T> {
     result.map_err(|error| anyhow!(error))
 }
 
@@ -29,7 +29,7 @@ pub(crate) fn from_flags(args: &Create) -> Result<ServiceSpec> {
         image: Some(image.clone()),
         labels: Some(env::pairs(&args.container_label)),
         args: Some(words.to_vec()),
-        env: Some(said(env::merged(&args.env_file, &args.env))?),
+        env: Some(into_anyhow(env::merged(&args.env_file, &args.env))?),
         groups: Some(args.group.clone()),
         mounts: Some(args.mount.iter().map(to_docker).collect()),
         hosts: Some(args.host.iter().map(|(name, address)| format!("{address} {name}")).collect()),
@@ -53,7 +53,7 @@ pub(crate) fn from_flags(args: &Create) -> Result<ServiceSpec> {
         labels: Some(env::pairs(&args.label)),
         task_template: TaskSpec {
             container_spec: Some(container),
-            networks: Some(said(args.network.iter().map(network).collect())?),
+            networks: Some(into_anyhow(args.network.iter().map(network).collect())?),
             placement: Some(Placement {
                 constraints: Some(args.constraint.clone()),
                 preferences: Some(args.placement_pref.clone()),
@@ -69,7 +69,7 @@ pub(crate) fn from_flags(args: &Create) -> Result<ServiceSpec> {
         after: Some(common_flags.after.clone()),
         ..ServiceSpec::default()
     };
-    common(&mut spec, common_flags)?;
+    apply_common_flags(&mut spec, common_flags)?;
     if !args.generic_resource.is_empty() {
         let reserved = spec.task_template.resources.get_or_insert_default().reservations.get_or_insert_default();
         reserved.generic_resources = Some(args.generic_resource.iter().map(generic_resource).collect());
@@ -109,9 +109,9 @@ pub(crate) fn log_driver(name: Option<&String>, options: &[String]) -> Option<Dr
 }
 
 /// Applies the flags shared by `create` and `update`. Fields without a flag stay unset.
-pub(crate) fn common(spec: &mut ServiceSpec, flags: &Common) -> Result<()> {
+pub(crate) fn apply_common_flags(spec: &mut ServiceSpec, flags: &Common) -> Result<()> {
     let task = &mut spec.task_template;
-    container(task.container_spec.get_or_insert_default(), flags)?;
+    apply_container_flags(task.container_spec.get_or_insert_default(), flags)?;
     task.resources = Some(ResourceRequirements {
         limits: Some(Amounts {
             nano_cpus: flags.limit_cpu,
@@ -127,7 +127,7 @@ pub(crate) fn common(spec: &mut ServiceSpec, flags: &Common) -> Result<()> {
         swap_bytes: flags.memory_swap.flatten(),
         memory_swappiness: flags.memory_swappiness,
     });
-    task.restart_policy = given(RestartPolicy {
+    task.restart_policy = non_default(RestartPolicy {
         condition: flags.restart_condition.clone(),
         delay: flags.restart_delay,
         max_attempts: flags.restart_max_attempts,
@@ -140,15 +140,15 @@ pub(crate) fn common(spec: &mut ServiceSpec, flags: &Common) -> Result<()> {
         task.placement.get_or_insert_default().max_replicas = flags.replicas_max_per_node;
     }
     task.log_driver = log_driver(flags.log_driver.as_ref(), &flags.log_opt);
-    spec.schedule = given(Schedule {
+    spec.schedule = non_default(Schedule {
         cron: flags.schedule.clone(),
         time_zone: flags.time_zone.clone(),
         overlap: flags.overlap.clone(),
         history: flags.history,
     });
-    spec.update_config = given(update_config(&flags.update)?);
-    spec.rollback_config = given(rollback_config(&flags.rollback)?);
-    spec.autoscale = given(Autoscale {
+    spec.update_config = non_default(update_config(&flags.update)?);
+    spec.rollback_config = non_default(rollback_config(&flags.rollback)?);
+    spec.autoscale = non_default(Autoscale {
         min_replicas: flags.autoscale.autoscale_min,
         max_replicas: flags.autoscale.autoscale_max,
         cpu_percent: flags.autoscale.autoscale_cpu,
@@ -170,11 +170,11 @@ pub(crate) fn common(spec: &mut ServiceSpec, flags: &Common) -> Result<()> {
 }
 
 /// `None` if no flag set any of the value's fields.
-fn given<T: Default + PartialEq>(value: T) -> Option<T> {
+fn non_default<T: Default + PartialEq>(value: T) -> Option<T> {
     (value != T::default()).then_some(value)
 }
 
-fn container(container: &mut ContainerSpec, flags: &Common) -> Result<()> {
+fn apply_container_flags(container: &mut ContainerSpec, flags: &Common) -> Result<()> {
     container.hostname.clone_from(&flags.hostname);
     container.user.clone_from(&flags.user);
     container.dir.clone_from(&flags.workdir);
@@ -195,7 +195,7 @@ fn container(container: &mut ContainerSpec, flags: &Common) -> Result<()> {
     container.oom_score_adj = flags.oom_score_adj;
     container.stop_grace_period = flags.stop_grace_period;
     let health = &flags.health;
-    container.healthcheck = said(health.spec())?.map(|check| create::HealthConfig {
+    container.healthcheck = into_anyhow(health.spec())?.map(|check| create::HealthConfig {
         test: (health.no_healthcheck || health.health_cmd.is_some()).then_some(check.test),
         interval: health.health_interval,
         timeout: health.health_timeout,

@@ -9,7 +9,7 @@ use skep_engine::docker;
 use skep_engine::docker::task::{Task, TaskStatus};
 use skep_engine::services::tasks::{ListTasks, ListedTask};
 
-use super::{get, image, list};
+use super::{find_service, image, list};
 use crate::args::TaskListFlags;
 use crate::args::service::Tasks;
 use crate::context::{self, Node};
@@ -27,7 +27,7 @@ pub(crate) fn run(node: &Node, args: &Tasks) -> Result<i32> {
         let swarm = node.engine().swarm().await?;
         let mut service_ids = Vec::new();
         for name in &args.services {
-            match get(&swarm, name).await {
+            match find_service(&swarm, name).await {
                 Ok(service) => service_ids.push(service.id),
                 Err(error) => {
                     eprintln!("{}", failure::describe(&error).message);
@@ -38,7 +38,7 @@ pub(crate) fn run(node: &Node, args: &Tasks) -> Result<i32> {
         if service_ids.is_empty() {
             return Ok(Vec::new());
         }
-        let filters = filter::all(&args.shown.list.filter);
+        let filters = filter::to_filters(&args.shown.list.filter);
         Ok(swarm.list_tasks(&ListTasks { service_ids, filters, ..ListTasks::default() }).await?)
     })?;
     if code != 0 && tasks.is_empty() {
@@ -62,12 +62,12 @@ pub(crate) fn print(mut tasks: Vec<ListedTask>, shown: &TaskListFlags) -> Result
     // Timestamps with the same format and zone sort correctly as strings.
     tasks.sort_by(|a, b| {
         natural_order(&a.service, &b.service)
-            .then_with(|| (slot(&a.task), place(&a.task)).cmp(&(slot(&b.task), place(&b.task))))
+            .then_with(|| (slot(&a.task), global_slot_node(&a.task)).cmp(&(slot(&b.task), global_slot_node(&b.task))))
             .then_with(|| b.task.created_at.cmp(&a.task.created_at))
             .then_with(|| a.task.id.cmp(&b.task.id))
     });
     let now = Timestamp::now();
-    let is_table = output::given(flags.format.as_deref()).is_none_or(|format| format.starts_with("table"));
+    let is_table = output::non_empty_format(flags.format.as_deref()).is_none_or(|format| format.starts_with("table"));
     let mut before = String::new();
     let mut rows = Vec::new();
     for listed in &tasks {
@@ -99,7 +99,7 @@ fn slot(task: &Task) -> u64 {
 }
 
 /// Global tasks' slot is their node.
-fn place(task: &Task) -> &str {
+fn global_slot_node(task: &Task) -> &str {
     if slot(task) == 0 { task.node_id.as_deref().unwrap_or_default() } else { "" }
 }
 
@@ -107,7 +107,7 @@ fn row(listed: &ListedTask, name: &str, now: Timestamp, no_trunc: bool) -> Value
     let (task, status) = (&listed.task, &listed.task.status);
     let container = task.spec.container_spec.as_ref();
     let whole = container.and_then(|container| container.image.clone()).unwrap_or_default();
-    let since = docker::moment(&status.timestamp)
+    let since = docker::parse_json_time(&status.timestamp)
         .map(|time| human::ago(time, now).to_lowercase())
         .unwrap_or_else(|| "less than a second ago".to_owned());
     let reasons = [crash_loop(status, now), status.err.clone().or_else(|| status.waits_for.clone())];
@@ -117,27 +117,27 @@ fn row(listed: &ListedTask, name: &str, now: Timestamp, no_trunc: bool) -> Value
         (error, true) => format!("\"{error}\""),
         (error, false) => format!("\"{}\"", human::ellipsis(&cause_first(error).replace('\n', " "), ERROR_LENGTH_MAX)),
     };
-    let state = capital(status.state.as_deref().unwrap_or_default());
+    let state = capitalize(status.state.as_deref().unwrap_or_default());
     json!({
         "ID": if no_trunc { &task.id } else { human::short_id(&task.id) },
         "Name": name,
-        "Image": if no_trunc { whole } else { image::shown(&whole) },
+        "Image": if no_trunc { whole } else { image::display_name(&whole) },
         "Node": listed.node,
-        "DesiredState": capital(task.desired_state.as_deref().unwrap_or_default()),
+        "DesiredState": capitalize(task.desired_state.as_deref().unwrap_or_default()),
         "CurrentState": format!("{state} {since}"),
         "Error": error,
-        "Ports": list::merged(status.port_status.ports.iter().flatten()),
+        "Ports": list::format_port_ranges(status.port_status.ports.iter().flatten()),
     })
 }
 
 /// The message for a task whose start is delayed by restart backoff.
 fn crash_loop(status: &TaskStatus, now: Timestamp) -> Option<String> {
-    let left = docker::moment(status.next_start.as_deref()?)?.duration_since(now).as_secs();
+    let left = docker::parse_json_time(status.next_start.as_deref()?)?.duration_since(now).as_secs();
     (left > 0).then(|| format!("crash loop: next start in {}", duration::display(left.saturating_mul(SECOND_NS))))
 }
 
 /// Capitalizes the first letter, as tables show JSON values.
-pub(crate) fn capital(word: &str) -> String {
+pub(crate) fn capitalize(word: &str) -> String {
     let mut characters = word.chars();
     characters.next().map(|first| first.to_uppercase().chain(characters).collect()).unwrap_or_default()
 }
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn words_are_capitalised() {
-        assert_eq!(capital("running"), "Running");
-        assert_eq!(capital(""), "");
+        assert_eq!(capitalize("running"), "Running");
+        assert_eq!(capitalize(""), "");
     }
 }

@@ -19,7 +19,7 @@ pub(crate) fn run(node: &Node, args: &Update) -> Result<i32> {
         let registries = || PullOptions::for_environment(&context::environment());
         let with_previous_auth = args.registry_auth_from == "previous-spec";
         let pinning = Pinning { with_previous_auth, ..pinning(&args.common) };
-        let edit = edit::of_flags(args)?;
+        let edit = edit::from_flags(args)?;
         if !args.dry_run && args.format != plan::PRETTY {
             bail!("--format requires --dry-run");
         }

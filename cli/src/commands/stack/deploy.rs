@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 use skep_compose::Project;
-use skep_engine::stacks::{self, DeployStack, Prepared, ResolveImage, Told};
+use skep_engine::stacks::{self, DeployStack, Prepared, ResolveImage, StepNotice};
 use skep_image::PullOptions;
 
 use super::{plan, project};
@@ -16,7 +16,7 @@ use crate::failure;
 use crate::format::output;
 
 /// Converts the flags to deploy options.
-pub(super) fn how(flags: &DeployFlags, with_registry_auth: bool) -> Result<DeployStack> {
+pub(super) fn deploy_options(flags: &DeployFlags, with_registry_auth: bool) -> Result<DeployStack> {
     Ok(DeployStack { resolve: ResolveImage::read(&flags.resolve_image)?, prune: flags.prune, with_registry_auth })
 }
 
@@ -28,7 +28,7 @@ enum Source {
 }
 
 /// Prints a progress line; a closed pipe does not stop the operation.
-fn tell(told: Told) {
+fn print_progress(told: StepNotice) {
     output::line(told).ok();
 }
 
@@ -38,9 +38,9 @@ pub(super) fn run(node: &Node, args: &Deploy) -> Result<i32> {
     if !args.plan && args.format != plan::PRETTY {
         bail!("--format requires --plan");
     }
-    let how = how(&args.deploy, args.with_registry_auth)?;
+    let how = deploy_options(&args.deploy, args.with_registry_auth)?;
     let source = match &args.apply {
-        Some(file) => planned(file, args)?,
+        Some(file) => load_saved_plan(file, args)?,
         None => Source::Files(Box::new(project(&args.deploy.files, Some(&args.stack), false)?)),
     };
     context::block_on(async {
@@ -64,7 +64,7 @@ pub(super) fn run(node: &Node, args: &Deploy) -> Result<i32> {
             return plan::show(&plan, &args.format);
         }
         warn(&plan.warnings);
-        let deployed = swarm.deploy_stack(plan, how, &registries, &mut tell).await?;
+        let deployed = swarm.deploy_stack(plan, how, &registries, &mut print_progress).await?;
         warn(&deployed.warnings);
         if !args.detach || args.fail_on_rollback {
             let awaited = [deployed.services.clone(), swarm.unsettled_services(&deployed.unchanged).await?].concat();
@@ -78,7 +78,7 @@ pub(super) fn run(node: &Node, args: &Deploy) -> Result<i32> {
 }
 
 /// Loads a plan saved by `stack plan --out`.
-fn planned(file: &Path, args: &Deploy) -> Result<Source> {
+fn load_saved_plan(file: &Path, args: &Deploy) -> Result<Source> {
     let DeployFlags { files, prune, resolve_image } = &args.deploy;
     let is_described = !files.compose_file.is_empty() || !files.env_file.is_empty() || !files.profile.is_empty();
     if is_described || *prune || resolve_image != "always" || args.check_index.is_some() {
@@ -102,7 +102,7 @@ pub(super) fn remove(node: &Node, args: &Remove) -> Result<i32> {
         let swarm = node.engine().swarm().await?;
         for stack in &args.stacks {
             stacks::check_name(stack)?;
-            let removed = swarm.remove_stack(stack, &mut tell).await?;
+            let removed = swarm.remove_stack(stack, &mut print_progress).await?;
             if removed.count == 0 {
                 eprintln!("Nothing found in stack: {stack}");
             }
@@ -111,7 +111,7 @@ pub(super) fn remove(node: &Node, args: &Remove) -> Result<i32> {
                 code = 1;
             }
             if !args.detach {
-                swarm.services_ended(&removed.services).await?;
+                swarm.wait_for_tasks_to_stop(&removed.services).await?;
             }
         }
         Ok(code)

@@ -15,7 +15,7 @@ use crate::parse::filter;
 
 /// `stack ls`
 pub(super) fn stacks(node: &Node, args: &Flags) -> Result<i32> {
-    let mut found = context::block_on_here(async { Ok(node.engine().swarm().await?.list_stacks().await?) })?;
+    let mut found = context::block_on_current_thread(async { Ok(node.engine().swarm().await?.list_stacks().await?) })?;
     found.sort_by(|a, b| natural_order(&a.name, &b.name));
     let row = |stack: &stacks::Stack| json!({ "Name": stack.name, "Services": stack.services.to_string() });
     let rows = found.iter().map(row).collect();
@@ -26,11 +26,12 @@ pub(super) fn stacks(node: &Node, args: &Flags) -> Result<i32> {
 
 /// `stack services`
 pub(super) fn services(node: &Node, args: &Services) -> Result<i32> {
-    let mut filters = filter::all(&args.list.filter);
+    let mut filters = filter::to_filters(&args.list.filter);
     filters.add("label", format!("{NAMESPACE}={}", args.stack));
     let request = ListServices { filters };
     request.check()?;
-    let found = context::block_on_here(async { Ok(node.engine().swarm().await?.list_services(&request).await?) })?;
+    let found =
+        context::block_on_current_thread(async { Ok(node.engine().swarm().await?.list_services(&request).await?) })?;
     if found.is_empty() {
         eprintln!("Nothing found in stack: {}", args.stack);
         return Ok(0);
@@ -40,10 +41,10 @@ pub(super) fn services(node: &Node, args: &Services) -> Result<i32> {
 
 /// `stack ps`
 pub(super) fn tasks(node: &Node, args: &Tasks) -> Result<i32> {
-    let filters = filter::all(&args.shown.list.filter);
+    let filters = filter::to_filters(&args.shown.list.filter);
     let tasks = context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let services = swarm.list_services(&ListServices { filters: stacks::of_stack(&args.stack) }).await?;
+        let services = swarm.list_services(&ListServices { filters: stacks::stack_filters(&args.stack) }).await?;
         let service_ids: Vec<String> = services.into_iter().map(|service| service.id).collect();
         if service_ids.is_empty() {
             // Scripts wait for this to fail before they touch the volumes of a stack that they have removed.

@@ -8,7 +8,7 @@ use anyhow::{Result, bail};
 use skep_compose::Project;
 
 use crate::args::stack::{Command, Config, FileFlags};
-use crate::commands::compose::project::{self, Wanted};
+use crate::commands::compose::project::{self, LoadOptions};
 use crate::context::Node;
 use crate::format::output;
 
@@ -37,13 +37,13 @@ fn project(flags: &FileFlags, name: Option<&str>, is_raw: bool) -> Result<Projec
     if flags.compose_file.is_empty() {
         bail!("Please specify a Compose file (with --compose-file)");
     }
-    project::read(Wanted {
+    project::read(LoadOptions {
         files: project::paths(&flags.compose_file),
         name: name.map(str::to_owned),
         env_files: &flags.env_file,
         profiles: &flags.profile,
         is_raw,
-        environment: project::variables(),
-        ..Wanted::default()
+        environment: project::process_environment(),
+        ..LoadOptions::default()
     })
 }

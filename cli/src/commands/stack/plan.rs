@@ -23,8 +23,8 @@ const MODE: u32 = 0o600;
 
 /// `stack plan`
 pub(super) fn run(node: &Node, args: &Flags) -> Result<i32> {
-    let how = deploy::how(&args.deploy, false)?;
-    let out = args.out.as_deref().map(archive::place).transpose()?;
+    let how = deploy::deploy_options(&args.deploy, false)?;
+    let out = args.out.as_deref().map(archive::resolve_output_path).transpose()?;
     let project = project(&args.deploy.files, Some(&args.stack), false)?;
     let (prepared, plan) = context::block_on(async {
         let swarm = node.engine().swarm().await?;
@@ -34,7 +34,7 @@ pub(super) fn run(node: &Node, args: &Flags) -> Result<i32> {
         Ok((prepared, plan))
     })?;
     if let Some(file) = &out {
-        replace(file, prepared.written(&plan)?.as_bytes(), MODE, Durability::Whole)?;
+        replace(file, prepared.to_plan_file(&plan)?.as_bytes(), MODE, Durability::Whole)?;
         eprintln!("Saved the plan to {}. It contains secret values, so only its owner can read it.", file.display());
     }
     show(&plan, &args.format)
@@ -48,11 +48,11 @@ pub(crate) fn show(plan: &Plan, format: &str) -> Result<i32> {
     }
     warn(&plan.warnings);
     let is_coloured = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    output::print(&shown(plan, is_coloured)).map(|()| code)
+    output::print(&format_plan(plan, is_coloured)).map(|()| code)
 }
 
 /// The symbol, colour and description of an action.
-fn look(action: Action) -> (char, u8, &'static str) {
+fn action_style(action: Action) -> (char, u8, &'static str) {
     match action {
         Action::Create => ('+', 32, "is created"),
         Action::Update => ('~', 33, "changes in place"),
@@ -62,14 +62,14 @@ fn look(action: Action) -> (char, u8, &'static str) {
     }
 }
 
-fn shown(plan: &Plan, is_coloured: bool) -> String {
+fn format_plan(plan: &Plan, is_coloured: bool) -> String {
     let paint = |colour: u8, text: &str| match is_coloured {
         true => format!("\x1b[{colour}m{text}\x1b[0m"),
         false => text.to_owned(),
     };
     let mut text = String::new();
     for step in &plan.steps {
-        let (sign, colour, words) = look(step.action);
+        let (sign, colour, words) = action_style(step.action);
         let line = format!("{sign} {} {}", step.kind.word(), step.name);
         // Writing to a string cannot fail.
         writeln!(text, "{} {words}", paint(colour, &line)).ok();
@@ -84,8 +84,13 @@ fn shown(plan: &Plan, is_coloured: bool) -> String {
             writeln!(text, "    {}", paint(33, &format!("grants {grant}"))).ok();
         }
         if !step.tasks.is_empty() {
-            writeln!(text, "    tasks: {}{}", step.tasks.join(", "), manner(step.parallelism, step.order.as_deref()))
-                .ok();
+            writeln!(
+                text,
+                "    tasks: {}{}",
+                step.tasks.join(", "),
+                describe_rollout(step.parallelism, step.order.as_deref())
+            )
+            .ok();
         }
     }
     writeln!(text, "{}", summary(plan)).ok();
@@ -96,7 +101,7 @@ fn shown(plan: &Plan, is_coloured: bool) -> String {
 }
 
 /// Describes the parallelism and order of task replacement.
-fn manner(parallelism: Option<u64>, order: Option<&str>) -> String {
+fn describe_rollout(parallelism: Option<u64>, order: Option<&str>) -> String {
     let count = match parallelism {
         None => return String::new(),
         Some(0) => "all at once".to_owned(),
@@ -152,9 +157,12 @@ mod tests {
 
     #[test]
     fn it_is_said_how_tasks_are_replaced() {
-        assert_eq!(manner(None, None), "");
-        assert_eq!(manner(Some(1), Some("stop-first")), " (one after the other, each stops before the new one starts)");
-        assert_eq!(manner(Some(3), Some("start-first")), " (3 at a time, each stops when the new one runs)");
+        assert_eq!(describe_rollout(None, None), "");
+        assert_eq!(
+            describe_rollout(Some(1), Some("stop-first")),
+            " (one after the other, each stops before the new one starts)"
+        );
+        assert_eq!(describe_rollout(Some(3), Some("start-first")), " (3 at a time, each stops when the new one runs)");
     }
 
     #[test]

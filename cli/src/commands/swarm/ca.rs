@@ -9,7 +9,7 @@ use skep_engine::swarm::Swarm;
 use skep_engine::swarm::root::{NextRoot, Rotation};
 
 use crate::args::swarm::Ca;
-use crate::commands::service::converge::{Screen, bar};
+use crate::commands::service::converge::{StatusLines, bar};
 use crate::context::{self, Node};
 use crate::format::output;
 
@@ -18,7 +18,7 @@ pub(super) fn ca(node: &Node, args: &Ca) -> Result<i32> {
     let next = NextRoot {
         certificate: args.ca_cert.as_deref().map(read).transpose()?,
         key: args.ca_key.as_deref().map(read).transpose()?,
-        external_cas: given(&args.external_ca),
+        external_cas: non_empty(&args.external_ca),
         node_cert_expiry_ns: args.cert_expiry,
     };
     context::block_on(async {
@@ -59,7 +59,7 @@ fn check(args: &Ca) -> Result<()> {
 }
 
 /// The external CAs to set; `None` if no flag was given.
-fn given(authorities: &[ExternalCa]) -> Option<Vec<ExternalCa>> {
+fn non_empty(authorities: &[ExternalCa]) -> Option<Vec<ExternalCa>> {
     (!authorities.is_empty()).then(|| authorities.to_vec())
 }
 
@@ -70,7 +70,7 @@ fn read(path: &Path) -> Result<String> {
 /// Shows the rotation's progress until it completes. Returns false if the user interrupts.
 async fn wait(swarm: &Swarm, quiet: bool) -> Result<bool> {
     let mut rotation = swarm.follow_root_rotation();
-    let mut screen = Screen::new(quiet);
+    let mut screen = StatusLines::new(quiet);
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         tokio::select! {
@@ -91,19 +91,19 @@ async fn wait(swarm: &Swarm, quiet: bool) -> Result<bool> {
     }
 }
 
-fn show(screen: &mut Screen, told: &Rotation) {
-    screen.say("desired root digest", &told.digest);
+fn show(screen: &mut StatusLines, told: &Rotation) {
+    screen.set_line("desired root digest", &told.digest);
     // The second name is shorter by one letter.
     for (name, gap, count) in
         [("  rotated TLS certificates", "", told.certificates), ("  rotated CA certificates", " ", told.roots)]
     {
         let words = format!("{count}/{} nodes", told.nodes);
         let shown = if screen.is_terminal() { format!("{gap}{} {words}", bar(count, told.nodes)) } else { words };
-        screen.say(name, &shown);
+        screen.set_line(name, &shown);
     }
     if !told.missing.is_empty() {
         let names = told.missing.join(", ");
-        screen.say("waiting for", &format!("{names} (start them again, or remove them with \"skep node rm\")"));
+        screen.set_line("waiting for", &format!("{names} (start them again, or remove them with \"skep node rm\")"));
     }
 }
 

@@ -39,7 +39,7 @@ pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
 
 /// How to start an agent if none is running.
 pub(super) fn agent_program(node: &Node) -> Result<AgentProgram> {
-    Ok(AgentProgram { path: context::own_program()?, log_level: node.log_level.clone() })
+    Ok(AgentProgram { path: context::current_binary()?, log_level: node.log_level.clone() })
 }
 
 fn init(node: &Node, args: &Init) -> Result<i32> {
@@ -77,16 +77,16 @@ fn init(node: &Node, args: &Init) -> Result<i32> {
         ..InitRequest::default()
     };
     if args.force_new_cluster && node.engine().is_in_swarm() {
-        warn_of_unheeded(args);
+        warn_ignored_flags(args);
     }
     let program = agent_program(node)?;
     let founded = context::block_on(async { Ok(node.engine().swarm_init(&request, &program).await?) })?;
-    say_founded(&founded)
+    print_init_result(&founded)
 }
 
 /// Warns of flags that `--force-new-cluster` ignores. They are not errors: after losing quorum, users may repeat the
 /// original `swarm init` command.
-fn warn_of_unheeded(args: &Init) {
+fn warn_ignored_flags(args: &Init) {
     let flags = [
         ("--availability", args.availability.is_some()),
         ("--data-path-port", args.data_path_port.is_some()),
@@ -106,7 +106,7 @@ fn log_driver(flags: &Settings) -> Option<Driver> {
     spec::log_driver(flags.log_driver.as_ref(), &flags.log_opt)
 }
 
-fn say_founded(founded: &Founded) -> Result<i32> {
+fn print_init_result(founded: &Founded) -> Result<i32> {
     output::print(&format!(
         "Swarm initialized: current node ({}) is now a manager.\n\n{}\nTo add a manager to this swarm, run 'skep swarm \
          join-token manager' and follow the instructions.\n\n",

@@ -10,14 +10,14 @@ use skep_engine::swarm::quorum::{Entry, Manager, Quorum};
 
 use super::{agent_program, how_to_join};
 use crate::args::swarm::Recover;
-use crate::commands::container::prune::confirmed;
+use crate::commands::container::prune::prompt_confirmation;
 use crate::context::{self, Node};
 use crate::format::{human, output, table};
 
 pub(super) fn recover(node: &Node, args: Recover) -> Result<i32> {
     let program = agent_program(node)?;
     let quorum = context::block_on(async { Ok(node.engine().quorum(&program).await?) })?;
-    output::print(&found(&quorum, Timestamp::now()))?;
+    output::print(&format_managers(&quorum, Timestamp::now()))?;
     if !args.force {
         quorum.require_lost()?;
     }
@@ -35,7 +35,7 @@ pub(super) fn recover(node: &Node, args: Recover) -> Result<i32> {
                  plan"
             );
         }
-        if !confirmed(&warning)? {
+        if !prompt_confirmation(&warning)? {
             return Ok(0);
         }
     }
@@ -48,14 +48,14 @@ pub(super) fn recover(node: &Node, args: Recover) -> Result<i32> {
     };
     let to_join = context::block_on(async {
         node.engine().swarm_init(&request, &program).await?;
-        Ok(node.engine().swarm().await?.how_to_join(Role::Manager, false).await?)
+        Ok(node.engine().swarm().await?.join_info(Role::Manager, false).await?)
     })?;
-    output::print(&what_next(&quorum, &how_to_join("manager", &to_join.token, &to_join.address)))?;
+    output::print(&next_steps(&quorum, &how_to_join("manager", &to_join.token, &to_join.address)))?;
     Ok(0)
 }
 
 /// The table of managers and their reachability.
-fn found(quorum: &Quorum, now: Timestamp) -> String {
+fn format_managers(quorum: &Quorum, now: Timestamp) -> String {
     let row = |manager: &Manager| {
         let own = if *manager == quorum.own { " *" } else { "" };
         let status = match &manager.silence {
@@ -63,7 +63,7 @@ fn found(quorum: &Quorum, now: Timestamp) -> String {
             None if manager.leads => "Leader",
             None => "Reachable",
         };
-        let newest = manager.newest.as_ref().map(|entry| newest(entry, now)).unwrap_or_default();
+        let newest = manager.newest.as_ref().map(|entry| format_newest_entry(entry, now)).unwrap_or_default();
         let error = manager.silence.clone().unwrap_or_default();
         vec![format!("{}{own}", manager.name), manager.address.clone(), status.to_owned(), newest, error]
     };
@@ -73,7 +73,7 @@ fn found(quorum: &Quorum, now: Timestamp) -> String {
     format!("{}\nManagers that answer: {answering} of {count} ({needed} needed)\n\n", table::aligned(&rows))
 }
 
-fn newest(entry: &Entry, now: Timestamp) -> String {
+fn format_newest_entry(entry: &Entry, now: Timestamp) -> String {
     let age = entry.changed_at.map(|then| format!(" ({})", human::ago(then, now)));
     format!("{}{}", entry.index, age.unwrap_or_default())
 }
@@ -99,7 +99,7 @@ fn warning(quorum: &Quorum) -> String {
 }
 
 /// Instructions for adding managers again.
-fn what_next(quorum: &Quorum, join: &str) -> String {
+fn next_steps(quorum: &Quorum, join: &str) -> String {
     let ids = |answers: bool| {
         let others = quorum.others.iter().filter(|manager| manager.silence.is_none() == answers);
         others.map(|manager| manager.node_id.as_str()).collect::<Vec<_>>().join(" ")

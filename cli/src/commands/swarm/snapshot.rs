@@ -3,7 +3,7 @@
 use anyhow::Result;
 use skep_engine::swarm::snapshot::{self, Restore};
 
-use super::{agent_program, say_founded};
+use super::{agent_program, print_init_result};
 use crate::args::swarm::{Snapshot, SnapshotInspect, SnapshotRestore, SnapshotSave};
 use crate::context::{self, Node};
 use crate::format::output;
@@ -35,7 +35,7 @@ fn restore(node: &Node, args: SnapshotRestore) -> Result<i32> {
     let program = agent_program(node)?;
     let founded = context::block_on(async { Ok(node.engine().swarm_restore(&restore, &program).await?) })?;
     output::line("Restored the swarm. Run `skep swarm leave --force` on the other nodes, and join them again.")?;
-    say_founded(&founded)
+    print_init_result(&founded)
 }
 
 fn save(node: &Node, args: SnapshotSave) -> Result<i32> {

@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use serde_json::json;
 use skep_engine::docker;
 use skep_engine::swarm::tokens::{Token, TokenLimits};
-use skep_engine::swarm::{HowToJoin, Role};
+use skep_engine::swarm::{JoinInfo, Role};
 
 use super::how_to_join;
 use crate::args::swarm::{JoinToken, ListTokens, RemoveTokens, TokenCommand};
@@ -29,15 +29,15 @@ fn show(node: &Node, args: &JoinToken) -> Result<i32> {
     if is_limited && args.rotate {
         bail!("conflicting options: --rotate cannot be combined with --expires or --uses");
     }
-    let HowToJoin { token, address } = context::block_on(async {
+    let JoinInfo { token, address } = context::block_on(async {
         let swarm = node.engine().swarm().await?;
         if args.rotate && swarm.limited_tokens().await?.iter().any(|token| token.role == role) {
             eprintln!("The {word} tokens with limits stay valid: `skep swarm join-token ls` lists them.");
         }
         Ok(if is_limited {
-            swarm.how_to_join_once(role, limits).await?
+            swarm.create_limited_token(role, limits).await?
         } else {
-            swarm.how_to_join(role, args.rotate).await?
+            swarm.join_info(role, args.rotate).await?
         })
     })?;
     if args.quiet {
@@ -52,7 +52,7 @@ fn show(node: &Node, args: &JoinToken) -> Result<i32> {
 }
 
 fn list(node: &Node, args: &ListTokens) -> Result<i32> {
-    let tokens = context::block_on_here(async { Ok(node.engine().swarm().await?.limited_tokens().await?) })?;
+    let tokens = context::block_on_current_thread(async { Ok(node.engine().swarm().await?.limited_tokens().await?) })?;
     let list = List {
         columns: &[("ID", "ID"), ("ROLE", "Role"), ("EXPIRES", "Expires"), ("USES LEFT", "UsesLeft")],
         more: &[("TOKEN", "Token")],
@@ -63,7 +63,7 @@ fn list(node: &Node, args: &ListTokens) -> Result<i32> {
 }
 
 fn row(token: &Token) -> serde_json::Value {
-    let expires = token.expires_at.as_deref().and_then(docker::moment).map(human::local_time);
+    let expires = token.expires_at.as_deref().and_then(docker::parse_json_time).map(human::local_time);
     json!({
         "ID": token.id,
         "Role": token.role.word(),
@@ -76,6 +76,6 @@ fn row(token: &Token) -> serde_json::Value {
 fn remove(node: &Node, args: &RemoveTokens) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        failure::each_named(&args.ids, async |id| swarm.remove_limited_token(id).await).await
+        failure::for_each_name_async(&args.ids, async |id| swarm.remove_limited_token(id).await).await
     })
 }

@@ -6,7 +6,7 @@ use ratatui::layout::Rect;
 use ratatui::style::{Color, Modifier, Style};
 
 use super::change;
-use super::model::{AROUND_LIST, Asked, Model, Page};
+use super::model::{LIST_CHROME_LINES, Model, Page, Prompt};
 use super::view::{Row, Text, Tone, Topic, View};
 use crate::format::human::ellipsis;
 
@@ -29,22 +29,22 @@ const KEYS: [(&str, &str); 10] = [
 
 /// Renders one frame.
 pub(super) fn draw(frame: &mut Frame<'_>, model: &Model) {
-    let mut sheet = Sheet { area: frame.area(), buffer: frame.buffer_mut() };
+    let mut sheet = Canvas { area: frame.area(), buffer: frame.buffer_mut() };
     match (&model.asked, &model.text) {
-        (Asked::Help, _) => help(&mut sheet, model),
-        (_, Some(text)) => lines(&mut sheet, text),
+        (Prompt::Help, _) => help(&mut sheet, model),
+        (_, Some(text)) => draw_text(&mut sheet, text),
         (_, None) => list(&mut sheet, model),
     }
-    last_line(&mut sheet, model);
+    draw_status_line(&mut sheet, model);
 }
 
 /// A drawing surface that clips what does not fit.
-struct Sheet<'a> {
+struct Canvas<'a> {
     area: Rect,
     buffer: &'a mut Buffer,
 }
 
-impl Sheet<'_> {
+impl Canvas<'_> {
     fn height(&self) -> usize {
         usize::from(self.area.height)
     }
@@ -77,7 +77,7 @@ fn reversed() -> Style {
     Style::new().add_modifier(Modifier::REVERSED)
 }
 
-fn tone(tone: Tone) -> Style {
+fn tone_style(tone: Tone) -> Style {
     match tone {
         Tone::Usual => Style::new(),
         Tone::Busy => Style::new().fg(Color::Yellow),
@@ -86,15 +86,15 @@ fn tone(tone: Tone) -> Style {
     }
 }
 
-fn list(sheet: &mut Sheet<'_>, model: &Model) {
+fn list(sheet: &mut Canvas<'_>, model: &Model) {
     let page = &model.page;
     let mut x = 0;
     for (index, view) in model.place.views().iter().enumerate() {
         let style = if *view == page.view { reversed() } else { Style::new() };
         x = sheet.put(x, 0, &format!(" {} {} ", index + 1, view.title()), usize::MAX, style);
     }
-    let rows = page.shown();
-    sheet.line(1, &title(page, rows.len(), &model.remark()), bold());
+    let rows = page.visible_rows();
+    sheet.line(1, &title(page, rows.len(), &model.parent_status()), bold());
     table(sheet, page.view, &rows, page.chosen);
 }
 
@@ -114,21 +114,21 @@ fn title(page: &Page, count: usize, remark: &str) -> String {
     title
 }
 
-fn table(sheet: &mut Sheet<'_>, view: View, rows: &[&Row], chosen: usize) {
-    let height = sheet.height().saturating_sub(AROUND_LIST);
+fn table(sheet: &mut Canvas<'_>, view: View, rows: &[&Row], chosen: usize) {
+    let height = sheet.height().saturating_sub(LIST_CHROME_LINES);
     let widths = widths(view.headers(), rows, sheet.width());
-    let headers = in_columns(view.headers().iter().copied(), &widths);
+    let headers = format_columns(view.headers().iter().copied(), &widths);
     sheet.line(2, &headers, Style::new().add_modifier(Modifier::UNDERLINED));
     // Keep the selected row centred, except near the ends of the list.
     let first = chosen.saturating_sub(height / 2).min(rows.len().saturating_sub(height));
     for (index, row) in rows.iter().enumerate().skip(first).take(height) {
-        let style = if index == chosen { tone(row.tone).patch(reversed()) } else { tone(row.tone) };
-        let cells = in_columns(row.cells.iter().map(String::as_str), &widths);
+        let style = if index == chosen { tone_style(row.tone).patch(reversed()) } else { tone_style(row.tone) };
+        let cells = format_columns(row.cells.iter().map(String::as_str), &widths);
         sheet.line(3 + index - first, &cells, style);
     }
 }
 
-fn in_columns<'a>(cells: impl Iterator<Item = &'a str>, widths: &[usize]) -> String {
+fn format_columns<'a>(cells: impl Iterator<Item = &'a str>, widths: &[usize]) -> String {
     let cells = cells.zip(widths).map(|(cell, &width)| format!("{:width$}", ellipsis(cell, width)));
     cells.collect::<Vec<_>>().join(&" ".repeat(GAP))
 }
@@ -152,8 +152,8 @@ fn widths(headers: &[&str], rows: &[&Row], most: usize) -> Vec<usize> {
     widths
 }
 
-fn lines(sheet: &mut Sheet<'_>, text: &Text) {
-    let shown = text.shown();
+fn draw_text(sheet: &mut Canvas<'_>, text: &Text) {
+    let shown = text.visible_lines();
     let height = sheet.height().saturating_sub(2);
     let first = text.first(shown.len(), height);
     let word = if text.topic == Topic::Logs { "Logs" } else { "All" };
@@ -167,9 +167,9 @@ fn lines(sheet: &mut Sheet<'_>, text: &Text) {
     }
 }
 
-fn help(sheet: &mut Sheet<'_>, model: &Model) {
+fn help(sheet: &mut Canvas<'_>, model: &Model) {
     sheet.line(0, "Keys", reversed());
-    let changes = change::keys(model.page.view).iter().map(|(key, deed)| (key.to_string(), deed.word().to_owned()));
+    let changes = change::keys(model.page.view).iter().map(|(key, deed)| (key.to_string(), deed.verb().to_owned()));
     let own = changes.filter(|_| model.allows_changes).map(|(key, word)| (key, format!("{word}, after a question")));
     let usual = KEYS.iter().map(|(key, meaning)| ((*key).to_owned(), (*meaning).to_owned()));
     for (index, (key, meaning)) in usual.chain(own).enumerate() {
@@ -178,18 +178,18 @@ fn help(sheet: &mut Sheet<'_>, model: &Model) {
     }
 }
 
-fn last_line(sheet: &mut Sheet<'_>, model: &Model) {
+fn draw_status_line(sheet: &mut Canvas<'_>, model: &Model) {
     let (text, style) = match (&model.asked, &model.notice) {
-        (Asked::Filter, _) => {
+        (Prompt::Filter, _) => {
             let filter = model.text.as_ref().map_or(&model.page.filter, |text| &text.filter);
             (format!("/{filter}_"), bold())
         }
-        (Asked::Count(object, typed), _) => (format!("How many tasks for {}? {typed}_", object.name), bold()),
-        (Asked::Sure(change), _) => (format!("{}? (y/N)", change.words()), bold()),
-        (Asked::Help, _) => ("any key: back".to_owned(), Style::new()),
-        (Asked::Nothing, Some((how, said))) => (said.replace('\n', " "), tone(*how).patch(bold())),
-        (Asked::Nothing, None) => match &model.missing {
-            Some(reason) => (reason.replace('\n', " "), tone(Tone::Bad)),
+        (Prompt::Count(object, typed), _) => (format!("How many tasks for {}? {typed}_", object.name), bold()),
+        (Prompt::Sure(change), _) => (format!("{}? (y/N)", change.describe()), bold()),
+        (Prompt::Help, _) => ("any key: back".to_owned(), Style::new()),
+        (Prompt::Nothing, Some((how, said))) => (said.replace('\n', " "), tone_style(*how).patch(bold())),
+        (Prompt::Nothing, None) => match &model.missing {
+            Some(reason) => (reason.replace('\n', " "), tone_style(Tone::Bad)),
             None => (hints(model), Style::new()),
         },
     };
@@ -202,12 +202,12 @@ fn hints(model: &Model) -> String {
         return "Esc back  / filter  ← → scroll  G end  ? help".to_owned();
     }
     let mut hints = vec!["? help", "q quit"];
-    if model.page.view.runs() {
+    if model.page.view.has_processes() {
         hints.push("l logs");
         hints.extend(model.allows_changes.then_some("s shell"));
     }
     let changes = change::keys(model.page.view).iter().filter(|_| model.allows_changes);
-    let changes = changes.map(|(key, deed)| format!("{key} {}", deed.word()));
+    let changes = changes.map(|(key, deed)| format!("{key} {}", deed.verb()));
     hints.into_iter().map(str::to_owned).chain(changes).collect::<Vec<_>>().join("  ")
 }
 
@@ -219,7 +219,7 @@ mod tests {
 
     use super::super::model::News;
     use super::super::model::tests::{press, swarm};
-    use super::super::view::Place;
+    use super::super::view::Scope;
     use super::*;
 
     /// The lines of a window, without the blanks at their ends.
@@ -266,7 +266,7 @@ mod tests {
         press(&mut model, "nc12");
         assert_eq!(drawn(&model, 80, 24)[23], "How many tasks for api? 12_");
         press(&mut model, "\u{1b}");
-        model.take([News::Failed("the swarm has no leader".to_owned())]);
+        model.apply_updates([News::Failed("the swarm has no leader".to_owned())]);
         assert_eq!(drawn(&model, 80, 24)[23], "the swarm has no leader");
         press(&mut model, "?");
         let lines = drawn(&model, 80, 24);
@@ -282,15 +282,15 @@ mod tests {
         let mut model = swarm(false);
         press(&mut model, "l");
         let lines = (1..=100).map(|number| format!("line {number}")).collect();
-        model.take([News::Lines(model.wanted().opened, lines)]);
+        model.apply_updates([News::Lines(model.subscription().opened, lines)]);
         let shown = drawn(&model, 80, 24);
         assert_eq!((shown[0].as_str(), shown[22].as_str()), ("Logs of service api 79-100/100", "line 100"));
 
-        let mut model = Model::new(Place::Machine, false);
+        let mut model = Model::new(Scope::Machine, false);
         model.resize(24);
         let volume =
             |number| skep_engine::docker::volume::Volume { name: format!("v{number:03}"), ..Default::default() };
-        model.take([News::Volumes((0..100).map(volume).collect())]);
+        model.apply_updates([News::Volumes((0..100).map(volume).collect())]);
         press(&mut model, "3");
         for (keys, expected) in [("", "v000"), ("G", "v099"), ("kkk", "v096"), ("g", "v000")] {
             press(&mut model, keys);

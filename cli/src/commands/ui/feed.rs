@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, watch};
 use super::change::Change;
 use super::model::{News, Wanted};
 use super::snapshot::{Usage, Usages};
-use super::view::{Object, Place, Topic, View, plain};
+use super::view::{Object, Scope, Topic, View, strip_control_sequences};
 use crate::commands::container::stats;
 use crate::commands::{inspect, top};
 use crate::context::Node;
@@ -34,26 +34,26 @@ use crate::failure;
 use crate::format::output;
 
 /// Delay before reopening a stream that has ended or failed.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval between samples of container usage.
-const LOOK: Duration = Duration::from_secs(2);
+const USAGE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long events are debounced before a list is reloaded.
-const GATHER: Duration = Duration::from_millis(200);
+const RELOAD_DEBOUNCE: Duration = Duration::from_millis(200);
 /// How far back events are shown.
-const PAST: SignedDuration = SignedDuration::from_hours(1);
+const EVENT_HISTORY: SignedDuration = SignedDuration::from_hours(1);
 /// How many existing log lines are shown.
 const TAIL: u16 = 500;
 /// Maximum batch of log lines or events.
-const AT_ONCE: usize = 256;
+const BATCH_MAX: usize = 256;
 
 /// Sends updates to the UI thread, and wakes it through the socket that it polls.
-pub(super) struct Teller {
+pub(super) struct UpdateSender {
     pub news: mpsc::Sender<News>,
     pub bell: UnixStream,
 }
 
-impl Teller {
-    async fn tell(&self, news: News) {
+impl UpdateSender {
+    async fn send(&self, news: News) {
         // Both errors are harmless: the UI has quit, or the socket is full and a wakeup is already pending.
         self.news.send(news).await.ok();
         (&self.bell).write_all(&[0]).ok();
@@ -63,43 +63,46 @@ impl Teller {
 /// Fetches data for as long as it is polled.
 pub(super) struct Feed {
     pub node: Node,
-    pub place: Place,
+    pub place: Scope,
     pub wanted: watch::Receiver<Wanted>,
-    pub teller: Teller,
+    pub teller: UpdateSender,
 }
 
 impl Feed {
     /// Fetches what the UI subscribes to. Never returns.
     pub(super) async fn run(&self) {
-        let told = Cell::new(Timestamp::now() - PAST);
+        let told = Cell::new(Timestamp::now() - EVENT_HISTORY);
         let things = async {
             match self.place {
-                Place::Swarm => {
-                    tokio::join!(self.ever(|| self.overview()), self.ever(|| self.events(&told)));
+                Scope::Swarm => {
+                    tokio::join!(self.retry_forever(|| self.overview()), self.retry_forever(|| self.events(&told)));
                 }
-                Place::Machine => self.ever(|| self.machine(&told)).await,
+                Scope::Machine => self.retry_forever(|| self.watch_local(&told)).await,
             }
         };
-        let usages = self.each(|wanted| wanted.view, |view| self.usages(view));
-        let texts = self.each(|wanted| (wanted.opened, wanted.text.clone()), |(opened, text)| self.text(opened, text));
+        let usages = self.restart_on_change(|wanted| wanted.view, |view| self.usages(view));
+        let texts = self.restart_on_change(
+            |wanted| (wanted.opened, wanted.text.clone()),
+            |(opened, text)| self.load_text(opened, text),
+        );
         tokio::join!(things, usages, texts);
     }
 
     /// Retries `read` whenever it ends. A single failure is not reported, as the leader may just have changed.
-    async fn ever(&self, read: impl AsyncFn() -> Result<()>) {
+    async fn retry_forever(&self, read: impl AsyncFn() -> Result<()>) {
         let mut has_failed = false;
         loop {
             let outcome = read().await;
             if let Some(error) = outcome.as_ref().err().filter(|_| has_failed) {
-                self.teller.tell(News::Missing(failure::chain(error))).await;
+                self.teller.send(News::Missing(failure::chain(error))).await;
             }
             has_failed = outcome.is_err();
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
     /// Runs `read` for one part of the subscription, and restarts it when that part changes.
-    async fn each<T: Clone + PartialEq>(&self, part: impl Fn(&Wanted) -> T, read: impl AsyncFn(T)) {
+    async fn restart_on_change<T: Clone + PartialEq>(&self, part: impl Fn(&Wanted) -> T, read: impl AsyncFn(T)) {
         let mut wanted = self.wanted.clone();
         loop {
             let now = part(&wanted.borrow_and_update());
@@ -119,19 +122,19 @@ impl Feed {
     ///
     /// # Errors
     /// A change failed after the UI had closed, so the error could not be shown there.
-    pub(super) async fn make(&self, mut changes: mpsc::Receiver<Change>) -> Result<()> {
+    pub(super) async fn apply_changes(&self, mut changes: mpsc::Receiver<Change>) -> Result<()> {
         let mut unheard = Ok(());
         while let Some(change) = changes.recv().await {
-            let made = change.make(&self.node).await;
+            let made = change.apply(&self.node).await;
             if self.teller.news.is_closed() {
-                unheard = unheard.and(made.with_context(|| change.words()));
+                unheard = unheard.and(made.with_context(|| change.describe()));
                 continue;
             }
             let news = match made {
-                Ok(()) => News::Done(format!("{}: done", change.words())),
+                Ok(()) => News::Done(format!("{}: done", change.describe())),
                 Err(error) => News::Failed(failure::chain(&error)),
             };
-            self.teller.tell(news).await;
+            self.teller.send(news).await;
         }
         unheard
     }
@@ -139,47 +142,47 @@ impl Feed {
     async fn overview(&self) -> Result<()> {
         let mut overviews = self.node.engine().swarm().await?.overview().await?;
         while let Some(overview) = overviews.next().await {
-            self.teller.tell(News::Swarm(overview?)).await;
+            self.teller.send(News::Swarm(overview?)).await;
         }
         Ok(())
     }
 
     async fn events(&self, told: &Cell<Timestamp>) -> Result<()> {
         let request = ReadEvents { since: Some(told.get()), ..ReadEvents::default() };
-        let mut events = self.node.engine().swarm().await?.all_events(request).await?.ready_chunks(AT_ONCE);
+        let mut events = self.node.engine().swarm().await?.all_events(request).await?.ready_chunks(BATCH_MAX);
         while let Some(news) = events.next().await {
-            self.tell_events(news, told).await?;
+            self.forward_events(news, told).await?;
         }
         Ok(())
     }
 
     /// Forwards events to the UI, and returns their object types.
-    async fn tell_events(
+    async fn forward_events(
         &self,
-        news: Vec<skep_engine::Result<events::News>>,
+        news: Vec<skep_engine::Result<events::EventItem>>,
         told: &Cell<Timestamp>,
     ) -> Result<Vec<String>> {
         let mut happened = Vec::new();
         for news in news {
             match news? {
-                events::News::Event(event) => happened.push(event),
-                events::News::Notice(notice) => self.teller.tell(News::Missing(notice)).await,
+                events::EventItem::Event(event) => happened.push(event),
+                events::EventItem::Notice(notice) => self.teller.send(News::Missing(notice)).await,
             }
         }
         if let Some(last) = happened.last() {
             told.set(Timestamp::from_nanosecond(i128::from(last.time_nano) + 1)?);
         }
         let kinds = happened.iter().map(|event| event.kind.clone()).collect();
-        self.teller.tell(News::Events(happened)).await;
+        self.teller.send(News::Events(happened)).await;
         Ok(kinds)
     }
 
     /// Loads the current local list, and reloads it on events of its object type.
-    async fn machine(&self, told: &Cell<Timestamp>) -> Result<()> {
+    async fn watch_local(&self, told: &Cell<Timestamp>) -> Result<()> {
         let mut filters = Filters::default();
         filters.add("scope", "local");
         let request = ReadEvents { since: Some(told.get()), filters, ..ReadEvents::default() };
-        let mut events = self.node.engine().events(request).await?.ready_chunks(AT_ONCE);
+        let mut events = self.node.engine().events(request).await?.ready_chunks(BATCH_MAX);
         let mut wanted = self.wanted.clone();
         let mut view = wanted.borrow_and_update().view;
         loop {
@@ -192,9 +195,9 @@ impl Feed {
                         break;
                     }
                     news = events.next() => {
-                        let kinds = self.tell_events(news.context("the event stream has ended")?, told).await?;
+                        let kinds = self.forward_events(news.context("the event stream has ended")?, told).await?;
                         if kinds.iter().any(|kind| kind == view.kind()) {
-                            tokio::time::sleep(GATHER).await;
+                            tokio::time::sleep(RELOAD_DEBOUNCE).await;
                             break;
                         }
                     }
@@ -208,14 +211,16 @@ impl Feed {
         let news = match view {
             View::Containers => {
                 let request = ListContainers { all: true, ..ListContainers::default() };
-                News::Containers(aside(move || Ok(engine.list_containers(&request)?)).await?)
+                News::Containers(run_blocking(move || Ok(engine.list_containers(&request)?)).await?)
             }
-            View::Images => News::Images(aside(move || Ok(engine.list_images(&ListImages::default())?)).await?),
-            View::Volumes => News::Volumes(aside(move || Ok(engine.list_volumes(&Filters::default())?)).await?.volumes),
+            View::Images => News::Images(run_blocking(move || Ok(engine.list_images(&ListImages::default())?)).await?),
+            View::Volumes => {
+                News::Volumes(run_blocking(move || Ok(engine.list_volumes(&Filters::default())?)).await?.volumes)
+            }
             View::Networks => News::Networks(engine.list_networks(&ListNetworks::default()).await?.networks),
             View::Services | View::Tasks | View::Nodes | View::Stacks | View::Events => return Ok(()),
         };
-        self.teller.tell(news).await;
+        self.teller.send(news).await;
         Ok(())
     }
 
@@ -223,82 +228,83 @@ impl Feed {
     async fn usages(&self, view: View) {
         loop {
             let measured = match view {
-                View::Services => self.used(UsageOf::Services).await,
-                View::Nodes => self.used(UsageOf::Nodes).await,
-                View::Containers => self.used_here().await,
+                View::Services => self.watch_swarm_usage(UsageOf::Services).await,
+                View::Nodes => self.watch_swarm_usage(UsageOf::Nodes).await,
+                View::Containers => self.watch_local_usage().await,
                 _ => return,
             };
             measured.ok();
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn used(&self, of: UsageOf) -> Result<()> {
+    async fn watch_swarm_usage(&self, of: UsageOf) -> Result<()> {
         let mut looks = self.node.engine().swarm().await?.watch_usage(of, &[]).await?;
         let mut before = Usages::new();
         while let Some(sums) = looks.next().await {
-            let now = sums?.iter().map(|sum| (sum.id.clone(), Usage::of(&top::row(sum)))).collect();
-            self.tell_usages(&mut before, now).await;
+            let now = sums?.iter().map(|sum| (sum.id.clone(), Usage::from_row(&top::row(sum)))).collect();
+            self.send_usages_if_changed(&mut before, now).await;
         }
         Ok(())
     }
 
-    async fn used_here(&self) -> Result<()> {
+    async fn watch_local_usage(&self) -> Result<()> {
         let runtime = self.node.runtime()?;
         let mut samples: Vec<StatsSample> = Vec::new();
         let mut before = Usages::new();
         loop {
             let runtime = runtime.clone();
-            let new = aside(move || {
+            let new = run_blocking(move || {
                 let running = runtime.list(false)?;
                 Ok(running.iter().filter_map(|container| runtime.stats(&container.id).ok()).collect::<Vec<_>>())
             });
             let old = std::mem::replace(&mut samples, new.await?);
             let usage = |sample: &StatsSample| {
                 let old = old.iter().find(|old| old.id == sample.id)?;
-                Some((sample.id.clone(), Usage::of(&stats::row(sample, Some(old), false))))
+                Some((sample.id.clone(), Usage::from_row(&stats::row(sample, Some(old), false))))
             };
-            self.tell_usages(&mut before, samples.iter().filter_map(usage).collect()).await;
-            tokio::time::sleep(LOOK).await;
+            self.send_usages_if_changed(&mut before, samples.iter().filter_map(usage).collect()).await;
+            tokio::time::sleep(USAGE_INTERVAL).await;
         }
     }
 
-    async fn tell_usages(&self, before: &mut Usages, now: Usages) {
+    async fn send_usages_if_changed(&self, before: &mut Usages, now: Usages) {
         if *before != now {
             before.clone_from(&now);
-            self.teller.tell(News::Usages(now)).await;
+            self.teller.send(News::Usages(now)).await;
         }
     }
 
-    async fn text(&self, opened: u64, text: Option<(Topic, Object)>) {
+    async fn load_text(&self, opened: u64, text: Option<(Topic, Object)>) {
         let Some((topic, object)) = text else { return };
         let outcome = match (topic, self.place) {
             (Topic::Inspect, _) => self.inspect(opened, &object).await,
-            (Topic::Logs, Place::Swarm) => self.task_logs(opened, &object).await,
-            (Topic::Logs, Place::Machine) => self.logs(opened, &object).await,
+            (Topic::Logs, Scope::Swarm) => self.task_logs(opened, &object).await,
+            (Topic::Logs, Scope::Machine) => self.logs(opened, &object).await,
         };
         let last = match outcome {
             Err(error) => format!("-- {}", failure::chain(&error)),
             Ok(()) if topic == Topic::Logs => "-- there is no more to come".to_owned(),
             Ok(()) => return,
         };
-        self.teller.tell(News::Lines(opened, vec![last])).await;
+        self.teller.send(News::Lines(opened, vec![last])).await;
     }
 
     async fn inspect(&self, opened: u64, object: &Object) -> Result<()> {
         let (node, kind, id) = (self.node.clone(), object.view.kind(), object.id.clone());
-        let found = aside(move || inspect::of_kind(&node, &id, kind, false)).await?;
+        let found = run_blocking(move || inspect::find_object_of_kind(&node, &id, kind, false)).await?;
         let lines = output::indented(&found)?.lines().map(str::to_owned).collect();
-        self.teller.tell(News::Lines(opened, lines)).await;
+        self.teller.send(News::Lines(opened, lines)).await;
         Ok(())
     }
 
     async fn logs(&self, opened: u64, object: &Object) -> Result<()> {
         let options = LogOptions { follow: true, tail: Some(usize::from(TAIL)), ..LogOptions::default() };
-        let mut entries = pin!(self.node.engine().logs(&object.id, options).await?.ready_chunks(AT_ONCE));
+        let mut entries = pin!(self.node.engine().logs(&object.id, options).await?.ready_chunks(BATCH_MAX));
         while let Some(entries) = entries.next().await {
-            let lines = entries.into_iter().map(|entry| Ok(plain(&entry?.line))).collect::<Result<_>>()?;
-            self.teller.tell(News::Lines(opened, lines)).await;
+            let lines =
+                entries.into_iter().map(|entry| Ok(strip_control_sequences(&entry?.line))).collect::<Result<_>>()?;
+            self.teller.send(News::Lines(opened, lines)).await;
         }
         Ok(())
     }
@@ -307,27 +313,31 @@ impl Feed {
     async fn task_logs(&self, opened: u64, object: &Object) -> Result<()> {
         let swarm = self.node.engine().swarm().await?;
         let asked = ReadServiceLogs { follow: true, tail: Some(u64::from(TAIL)), ..ReadServiceLogs::default() };
-        let mut said = swarm.service_logs(&object.id, &asked).await?.ready_chunks(AT_ONCE);
+        let mut said = swarm.service_logs(&object.id, &asked).await?.ready_chunks(BATCH_MAX);
         let mut names = BTreeMap::new();
         while let Some(said) = said.next().await {
             let mut lines = Vec::new();
             for said in said {
                 lines.push(match said? {
                     ServiceLog::Line(line) if object.view == View::Services => {
-                        format!("{} | {}", name(&swarm, object, &mut names, &line.task_id).await, plain(&line.line))
+                        format!(
+                            "{} | {}",
+                            task_name(&swarm, object, &mut names, &line.task_id).await,
+                            strip_control_sequences(&line.line)
+                        )
                     }
-                    ServiceLog::Line(line) => plain(&line.line),
+                    ServiceLog::Line(line) => strip_control_sequences(&line.line),
                     ServiceLog::Notice(notice) => format!("-- {notice}"),
                 });
             }
-            self.teller.tell(News::Lines(opened, lines)).await;
+            self.teller.send(News::Lines(opened, lines)).await;
         }
         Ok(())
     }
 }
 
 /// The cached name of a service's task, or its short ID if the task is gone.
-async fn name(swarm: &Swarm, service: &Object, names: &mut BTreeMap<String, String>, task: &str) -> String {
+async fn task_name(swarm: &Swarm, service: &Object, names: &mut BTreeMap<String, String>, task: &str) -> String {
     if let Some(name) = names.get(task) {
         return name.clone();
     }
@@ -338,6 +348,6 @@ async fn name(swarm: &Swarm, service: &Object, names: &mut BTreeMap<String, Stri
 }
 
 /// Runs blocking work on another thread.
-pub(super) async fn aside<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+pub(super) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     skep_engine::spawn_blocking(work).await.context("a background task did not complete")?
 }

@@ -26,16 +26,16 @@ use anyhow::{Context, Result, bail};
 use tokio::sync::{mpsc, watch};
 
 use self::change::Change;
-use self::feed::{Feed, Teller};
+use self::feed::{Feed, UpdateSender};
 use self::model::{Action, Model, News, Wanted};
-use self::view::{Object, Place, Tone, View};
+use self::view::{Object, Scope, Tone, View};
 use crate::args::system::Ui;
 use crate::context::{self, Node};
-use crate::terminal::{self, Press, Screen, Signals};
+use crate::terminal::{self, InputEvent, Screen, Signals};
 use crate::{docker_host, failure};
 
 /// Capacity of the queue of updates for the UI thread.
-const NEWS_MAX: usize = 64;
+const UPDATES_MAX: usize = 64;
 /// Capacity of the queue of changes waiting behind a slow one.
 const CHANGES_MAX: usize = 16;
 /// Starts bash if the image has it, otherwise sh.
@@ -47,25 +47,25 @@ pub(super) fn run(node: &Node, args: &Ui) -> Result<i32> {
         bail!("'skep ui' needs a terminal: without one, see 'skep service ps' and 'skep ps'");
     }
     // Block signals before the async runtime starts its threads, which would otherwise receive them.
-    let signals = Arc::new(Signals::hold_with_children()?);
+    let signals = Arc::new(Signals::block_with_sigchld()?);
     context::block_on(async {
         // Cancel safe: it only reads.
         let (place, notice) = tokio::select! {
-            found = place(node, args.local) => found?,
-            signal = signals.ending() => return Ok(128 + signal),
+            found = choose_scope(node, args.local) => found?,
+            signal = signals.wait_for_termination() => return Ok(128 + signal),
         };
         let mut model = Model::new(place, args.allow_changes);
         model.notice = notice.map(|notice| (Tone::Busy, notice));
-        let (want, wanted) = watch::channel(model.wanted());
+        let (want, wanted) = watch::channel(model.subscription());
         let (order, orders) = mpsc::channel(CHANGES_MAX);
-        let (news, heard) = mpsc::channel(NEWS_MAX);
+        let (news, heard) = mpsc::channel(UPDATES_MAX);
         let (bell, rung) = UnixStream::pair().context("socketpair failed")?;
         bell.set_nonblocking(true)?;
         rung.set_nonblocking(true)?;
-        let feed = Feed { node: node.clone(), place, wanted, teller: Teller { news, bell } };
+        let feed = Feed { node: node.clone(), place, wanted, teller: UpdateSender { news, bell } };
         let desk = Desk { node: node.clone(), model, want, order, heard, rung };
         let held = Arc::clone(&signals);
-        let sitting = tokio::task::spawn_blocking(move || desk.sit(held));
+        let sitting = tokio::task::spawn_blocking(move || desk.run_event_loop(held));
         let left = || feed.teller.news.closed();
         // Cancel safe: the UI has closed.
         let reading = async {
@@ -78,8 +78,8 @@ pub(super) fn run(node: &Node, args: &Ui) -> Result<i32> {
         // arrives after the UI has closed.
         let making = async {
             tokio::select! {
-                made = feed.make(orders) => made.map(|()| None),
-                signal = async { left().await; signals.ending().await } => Ok(Some(128 + signal)),
+                made = feed.apply_changes(orders) => made.map(|()| None),
+                signal = async { left().await; signals.wait_for_termination().await } => Ok(Some(128 + signal)),
             }
         };
         let (sat, (), made) = tokio::join!(sitting, reading, making);
@@ -89,18 +89,18 @@ pub(super) fn run(node: &Node, args: &Ui) -> Result<i32> {
 }
 
 /// Whether to show the swarm or the host, and a notice if this node is in a swarm that it cannot show.
-async fn place(node: &Node, is_local: bool) -> Result<(Place, Option<String>)> {
+async fn choose_scope(node: &Node, is_local: bool) -> Result<(Scope, Option<String>)> {
     node.runtime()?;
     if is_local || !node.engine().is_in_swarm() {
-        return Ok((Place::Machine, None));
+        return Ok((Scope::Machine, None));
     }
     let info = async { node.engine().swarm().await?.info().await };
     Ok(match info.await {
-        Ok(info) if info.control_available => (Place::Swarm, None),
+        Ok(info) if info.control_available => (Scope::Swarm, None),
         Ok(_) => {
-            (Place::Machine, Some("this node is a worker: run 'skep ui' on a manager to see the swarm".to_owned()))
+            (Scope::Machine, Some("this node is a worker: run 'skep ui' on a manager to see the swarm".to_owned()))
         }
-        Err(error) => (Place::Machine, Some(failure::chain(&error.into()))),
+        Err(error) => (Scope::Machine, Some(failure::chain(&error.into()))),
     })
 }
 
@@ -117,25 +117,25 @@ struct Desk {
 
 impl Desk {
     /// Runs the event loop until the user quits or a signal arrives. Returns the exit code.
-    fn sit(mut self, signals: Arc<Signals>) -> Result<i32> {
+    fn run_event_loop(mut self, signals: Arc<Signals>) -> Result<i32> {
         let is_coloured = std::env::var_os("NO_COLOR").is_none();
         let mut screen = Screen::open(signals, is_coloured).context("cannot set up the terminal")?;
-        self.fit();
+        self.fit_to_terminal();
         let mut is_new = true;
         loop {
-            if is_new && screen.is_free() {
+            if is_new && screen.is_ready_to_draw() {
                 screen.draw(|frame| draw::draw(frame, &self.model)).context("cannot draw on the terminal")?;
                 is_new = false;
             }
             let presses = screen.wait(self.rung.as_fd()).context("cannot read from the terminal")?;
-            is_new |= self.hear() || !presses.is_empty();
+            is_new |= self.drain_updates() || !presses.is_empty();
             for press in presses {
-                if let Some(code) = self.on(press, &mut screen) {
+                if let Some(code) = self.handle_input(press, &mut screen) {
                     return Ok(code);
                 }
             }
             self.want.send_if_modified(|wanted| {
-                let now = self.model.wanted();
+                let now = self.model.subscription();
                 let is_other = *wanted != now;
                 *wanted = now;
                 is_other
@@ -144,23 +144,23 @@ impl Desk {
     }
 
     /// Applies pending updates, and returns whether there were any.
-    fn hear(&mut self) -> bool {
-        let mut rings = [0; NEWS_MAX];
+    fn drain_updates(&mut self) -> bool {
+        let mut rings = [0; UPDATES_MAX];
         while matches!((&self.rung).read(&mut rings), Ok(1..)) {}
         // At most this many were queued before the wakeups were drained; later ones wake the loop again.
-        let news: Vec<News> = std::iter::from_fn(|| self.heard.try_recv().ok()).take(NEWS_MAX).collect();
+        let news: Vec<News> = std::iter::from_fn(|| self.heard.try_recv().ok()).take(UPDATES_MAX).collect();
         let has_heard = !news.is_empty();
-        self.model.take(news);
+        self.model.apply_updates(news);
         has_heard
     }
 
     /// Handles one input. Returns the exit code if it ends the UI.
-    fn on(&mut self, press: Press, screen: &mut Screen) -> Option<i32> {
+    fn handle_input(&mut self, press: InputEvent, screen: &mut Screen) -> Option<i32> {
         let key = match press {
-            Press::Key(key) => key,
-            Press::End(signal) => return Some(128 + signal),
-            Press::Window => {
-                self.fit();
+            InputEvent::Key(key) => key,
+            InputEvent::End(signal) => return Some(128 + signal),
+            InputEvent::Window => {
+                self.fit_to_terminal();
                 return None;
             }
         };
@@ -170,21 +170,21 @@ impl Desk {
                 if let Err(error) = self.shell(&object, screen) {
                     self.model.notice = Some((Tone::Bad, failure::chain(&error)));
                 }
-                self.fit();
+                self.fit_to_terminal();
             }
-            Some(Action::Change(change)) => self.ask_for(change),
+            Some(Action::Change(change)) => self.queue_change(change),
             None => {}
         }
         None
     }
 
-    fn ask_for(&mut self, change: Change) {
+    fn queue_change(&mut self, change: Change) {
         if self.order.try_send(change).is_err() {
             self.model.notice = Some((Tone::Bad, "too many changes are pending: try again".to_owned()));
         }
     }
 
-    fn fit(&mut self) {
+    fn fit_to_terminal(&mut self) {
         if let Some((rows, _)) = terminal::size() {
             self.model.resize(usize::from(rows));
         }
@@ -192,17 +192,17 @@ impl Desk {
 
     /// Opens a shell in a child process, which gets the terminal and its signals as if started from a shell.
     fn shell(&mut self, object: &Object, screen: &mut Screen) -> Result<()> {
-        let mut command = Command::new(context::own_program()?);
+        let mut command = Command::new(context::current_binary()?);
         command.args(self.node.flags());
-        docker_host::stay_here(&mut command);
+        docker_host::force_local_target(&mut command);
         if object.view != View::Containers {
             command.arg("service");
         }
         command.args(["exec", "-it", &object.id, "sh", "-c", SHELL]);
-        let lent = screen.lend(&mut command).context("cannot start a shell")?;
+        let lent = screen.run_child(&mut command).context("cannot start a shell")?;
         let said = lent.said.lines().rfind(|line| !line.trim().is_empty());
         if let Some(said) = said.filter(|_| !lent.status.success()) {
-            self.model.notice = Some((Tone::Bad, view::plain(said.as_bytes())));
+            self.model.notice = Some((Tone::Bad, view::strip_control_sequences(said.as_bytes())));
         }
         Ok(())
     }

@@ -7,15 +7,15 @@ use skep_engine::docker::network::Network;
 use skep_engine::docker::volume::Volume;
 use skep_engine::swarm::overview::Overview;
 
-use super::change::{self, Change, Deed};
-use super::snapshot::{Seen, Usages};
-use super::view::{Object, Place, Row, Text, Tone, Topic, View, matches};
+use super::change::{self, Change, Operation};
+use super::snapshot::{Snapshot, Usages};
+use super::view::{Object, Row, Scope, Text, Tone, Topic, View, matches};
 use crate::terminal::Key;
 
 /// Lines not available to a list's rows: tabs, title, headers and status line.
-pub(super) const AROUND_LIST: usize = 4;
+pub(super) const LIST_CHROME_LINES: usize = 4;
 /// Horizontal scroll step, in characters.
-const ASIDE: usize = 20;
+const SCROLL_STEP: usize = 20;
 
 /// An update from the feed.
 #[derive(Debug)]
@@ -69,7 +69,7 @@ pub(super) struct Page {
 
 /// The active prompt, which receives the next key instead of the list or text.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) enum Asked {
+pub(super) enum Prompt {
     #[default]
     Nothing,
     Filter,
@@ -82,7 +82,7 @@ pub(super) enum Asked {
 /// Everything that is to be drawn.
 #[derive(Debug)]
 pub(super) struct Model {
-    pub place: Place,
+    pub place: Scope,
     pub allows_changes: bool,
     pub page: Page,
     /// The parent pages that Esc returns to.
@@ -90,14 +90,14 @@ pub(super) struct Model {
     pub text: Option<Text>,
     /// The number of text views opened so far.
     opened: u64,
-    pub asked: Asked,
+    pub asked: Prompt,
     /// What was done, or what went wrong.
     pub notice: Option<(Tone, String)>,
     /// Why the data shown may be stale.
     pub missing: Option<String>,
     /// Lines of the window.
     height: usize,
-    seen: Seen,
+    seen: Snapshot,
 }
 
 impl Page {
@@ -106,28 +106,28 @@ impl Page {
     }
 
     /// The rows that match the filter.
-    pub(super) fn shown(&self) -> Vec<&Row> {
+    pub(super) fn visible_rows(&self) -> Vec<&Row> {
         let has_it = |row: &&Row| row.cells.iter().any(|cell| matches(cell, &self.filter));
         self.rows.iter().filter(has_it).collect()
     }
 
-    fn object(&self) -> Option<Object> {
-        let row = *self.shown().get(self.chosen)?;
+    fn selected_object(&self) -> Option<Object> {
+        let row = *self.visible_rows().get(self.chosen)?;
         Some(Object { view: self.view, id: row.id.clone(), name: row.name.clone() })
     }
 
     /// Applies `change`, keeping the same row selected.
-    fn keeping(&mut self, change: impl FnOnce(&mut Self)) {
-        let chosen = self.object().map(|object| object.id);
+    fn preserve_selection(&mut self, change: impl FnOnce(&mut Self)) {
+        let chosen = self.selected_object().map(|object| object.id);
         change(self);
-        let shown = self.shown();
+        let shown = self.visible_rows();
         let same = shown.iter().position(|row| Some(&row.id) == chosen.as_ref());
         self.chosen = same.unwrap_or(self.chosen.min(shown.len().saturating_sub(1)));
     }
 }
 
 impl Model {
-    pub(super) fn new(place: Place, allows_changes: bool) -> Self {
+    pub(super) fn new(place: Scope, allows_changes: bool) -> Self {
         let first = place.views().first().copied().unwrap_or(View::Events);
         Self {
             place,
@@ -136,11 +136,11 @@ impl Model {
             above: Vec::new(),
             text: None,
             opened: 0,
-            asked: Asked::Nothing,
+            asked: Prompt::Nothing,
             notice: None,
             missing: None,
             height: 0,
-            seen: Seen::default(),
+            seen: Snapshot::default(),
         }
     }
 
@@ -150,40 +150,40 @@ impl Model {
     }
 
     /// The data that the current screen needs.
-    pub(super) fn wanted(&self) -> Wanted {
+    pub(super) fn subscription(&self) -> Wanted {
         let text = self.text.as_ref().map(|text| (text.topic, text.object.clone()));
         Wanted { view: self.page.view, text, opened: self.opened }
     }
 
     /// The status of the current list's parent object.
-    pub(super) fn remark(&self) -> String {
-        self.seen.remark(self.page.within.as_ref())
+    pub(super) fn parent_status(&self) -> String {
+        self.seen.service_status(self.page.within.as_ref())
     }
 
     /// Applies updates. Rows are rebuilt once per batch, as there may be thousands.
-    pub(super) fn take(&mut self, news: impl IntoIterator<Item = News>) {
+    pub(super) fn apply_updates(&mut self, news: impl IntoIterator<Item = News>) {
         let mut is_other = false;
         for news in news {
-            is_other |= self.learn(news);
+            is_other |= self.apply_update(news);
         }
         if is_other {
-            self.look();
+            self.rebuild_rows();
         }
     }
 
     /// Applies one update, and returns whether the rows may have changed.
-    fn learn(&mut self, news: News) -> bool {
+    fn apply_update(&mut self, news: News) -> bool {
         match news {
-            News::Swarm(overview) => self.seen.take(overview),
-            News::Containers(containers) => self.seen.take_containers(containers),
-            News::Images(images) => self.seen.take_images(images),
-            News::Volumes(volumes) => self.seen.take_volumes(volumes),
-            News::Networks(networks) => self.seen.take_networks(networks),
-            News::Usages(usages) => self.seen.take_usages(usages),
-            News::Events(events) => self.seen.take_events(&events),
+            News::Swarm(overview) => self.seen.apply_overview(overview),
+            News::Containers(containers) => self.seen.set_containers(containers),
+            News::Images(images) => self.seen.set_images(images),
+            News::Volumes(volumes) => self.seen.set_volumes(volumes),
+            News::Networks(networks) => self.seen.set_networks(networks),
+            News::Usages(usages) => self.seen.set_usages(usages),
+            News::Events(events) => self.seen.add_events(&events),
             News::Lines(opened, lines) => {
                 if let Some(text) = self.text.as_mut().filter(|_| opened == self.opened) {
-                    text.take(lines);
+                    text.append(lines);
                 }
                 return false;
             }
@@ -205,9 +205,9 @@ impl Model {
     }
 
     /// Rebuilds the rows from the current state.
-    fn look(&mut self) {
+    fn rebuild_rows(&mut self) {
         let rows = self.seen.rows(self.page.view, self.page.within.as_ref());
-        self.page.keeping(|page| page.rows = rows);
+        self.page.preserve_selection(|page| page.rows = rows);
     }
 
     /// Handles a key press.
@@ -217,45 +217,45 @@ impl Model {
         }
         self.notice = None;
         match std::mem::take(&mut self.asked) {
-            Asked::Nothing if self.text.is_some() => self.in_text(key),
-            Asked::Nothing => return self.in_list(key),
-            Asked::Help => {}
-            Asked::Filter => self.in_filter(key),
-            Asked::Count(object, typed) => self.in_count(object, typed, key),
-            Asked::Sure(change) if matches!(key, Key::Char('y' | 'Y')) => return Some(Action::Change(change)),
-            Asked::Sure(_) => self.notice = Some((Tone::Usual, "nothing was changed".to_owned())),
+            Prompt::Nothing if self.text.is_some() => self.handle_text_key(key),
+            Prompt::Nothing => return self.handle_list_key(key),
+            Prompt::Help => {}
+            Prompt::Filter => self.handle_filter_key(key),
+            Prompt::Count(object, typed) => self.handle_count_key(object, typed, key),
+            Prompt::Sure(change) if matches!(key, Key::Char('y' | 'Y')) => return Some(Action::Change(change)),
+            Prompt::Sure(_) => self.notice = Some((Tone::Usual, "nothing was changed".to_owned())),
         }
         None
     }
 
-    fn in_list(&mut self, key: Key) -> Option<Action> {
-        let count = self.page.shown().len();
-        if let Some(chosen) = led(key, self.page.chosen, self.height.saturating_sub(AROUND_LIST), count) {
+    fn handle_list_key(&mut self, key: Key) -> Option<Action> {
+        let count = self.page.visible_rows().len();
+        if let Some(chosen) = navigate(key, self.page.chosen, self.height.saturating_sub(LIST_CHROME_LINES), count) {
             self.page.chosen = chosen;
             return None;
         }
         match key {
             Key::Char('q') => return Some(Action::Quit),
-            Key::Char('?') => self.asked = Asked::Help,
-            Key::Char('/') => self.asked = Asked::Filter,
-            Key::Escape if !self.page.filter.is_empty() => self.page.keeping(|page| page.filter.clear()),
+            Key::Char('?') => self.asked = Prompt::Help,
+            Key::Char('/') => self.asked = Prompt::Filter,
+            Key::Escape if !self.page.filter.is_empty() => self.page.preserve_selection(|page| page.filter.clear()),
             Key::Escape => {
                 if let Some(above) = self.above.pop() {
                     self.page = above;
-                    self.look();
+                    self.rebuild_rows();
                 }
             }
-            Key::Tab | Key::Right => self.turn(1),
-            Key::BackTab | Key::Left => self.turn(self.place.views().len().saturating_sub(1)),
+            Key::Tab | Key::Right => self.cycle_tab(1),
+            Key::BackTab | Key::Left => self.cycle_tab(self.place.views().len().saturating_sub(1)),
             Key::Char(digit @ '1'..='9') => {
                 let index = digit.to_digit(10).and_then(|number| usize::try_from(number).ok()).unwrap_or_default();
                 self.show(index.saturating_sub(1));
             }
-            Key::Enter => self.go_into(),
+            Key::Enter => self.drill_down(),
             Key::Char('i') => self.open(Topic::Inspect),
             Key::Char('l') => self.open(Topic::Logs),
-            Key::Char('s') if self.page.view.runs() && !self.allows_changes => self.say_read_only(),
-            Key::Char('s') if self.page.view.runs() => return self.page.object().map(Action::Shell),
+            Key::Char('s') if self.page.view.has_processes() && !self.allows_changes => self.show_read_only_notice(),
+            Key::Char('s') if self.page.view.has_processes() => return self.page.selected_object().map(Action::Shell),
             Key::Char(letter) => self.ask_for_change(letter),
             _ => {}
         }
@@ -263,7 +263,7 @@ impl Model {
     }
 
     /// Moves `by` tabs forward, wrapping around.
-    fn turn(&mut self, by: usize) {
+    fn cycle_tab(&mut self, by: usize) {
         let views = self.place.views();
         let top = self.above.first().map_or(self.page.view, |page| page.view);
         let at = views.iter().position(|view| *view == top).unwrap_or_default();
@@ -274,19 +274,19 @@ impl Model {
         if let Some(view) = self.place.views().get(index) {
             self.above.clear();
             self.page = Page::new(*view, None);
-            self.look();
+            self.rebuild_rows();
         }
     }
 
-    fn go_into(&mut self) {
-        let (below, object) = (self.page.view.below(), self.page.object());
+    fn drill_down(&mut self) {
+        let (below, object) = (self.page.view.child_view(), self.page.selected_object());
         // Of the networks only the swarm's have services.
-        let of_network = self.page.view == View::Networks && self.place == Place::Swarm;
+        let of_network = self.page.view == View::Networks && self.place == Scope::Swarm;
         match (below.or(of_network.then_some(View::Services)), object) {
             (Some(view), Some(object)) => {
                 let above = std::mem::replace(&mut self.page, Page::new(view, Some(object)));
                 self.above.push(above);
-                self.look();
+                self.rebuild_rows();
             }
             _ => self.open(Topic::Inspect),
         }
@@ -294,15 +294,15 @@ impl Model {
 
     fn open(&mut self, topic: Topic) {
         let can_be = match topic {
-            Topic::Logs => self.page.view.runs(),
+            Topic::Logs => self.page.view.has_processes(),
             // These have nothing to inspect.
             Topic::Inspect => !matches!(self.page.view, View::Stacks | View::Events),
         };
-        self.text = self.page.object().filter(|_| can_be).map(|object| Text::new(topic, object));
+        self.text = self.page.selected_object().filter(|_| can_be).map(|object| Text::new(topic, object));
         self.opened += 1;
     }
 
-    fn say_read_only(&mut self) {
+    fn show_read_only_notice(&mut self) {
         self.notice = Some((
             Tone::Busy,
             "read-only: start 'skep ui --allow-changes' to change things or open a shell".to_owned(),
@@ -311,36 +311,36 @@ impl Model {
 
     fn ask_for_change(&mut self, letter: char) {
         let meant = change::keys(self.page.view).iter().find(|(key, _)| *key == letter);
-        let (Some((_, deed)), Some(object)) = (meant, self.page.object()) else { return };
+        let (Some((_, deed)), Some(object)) = (meant, self.page.selected_object()) else { return };
         self.asked = match deed {
             _ if !self.allows_changes => {
-                self.say_read_only();
-                Asked::Nothing
+                self.show_read_only_notice();
+                Prompt::Nothing
             }
-            Deed::Scale(_) => Asked::Count(object, String::new()),
-            deed => Asked::Sure(Change { deed: *deed, object }),
+            Operation::Scale(_) => Prompt::Count(object, String::new()),
+            deed => Prompt::Sure(Change { deed: *deed, object }),
         };
     }
 
-    fn in_count(&mut self, object: Object, mut typed: String, key: Key) {
+    fn handle_count_key(&mut self, object: Object, mut typed: String, key: Key) {
         self.asked = match (key, typed.parse::<u64>()) {
-            (Key::Escape, _) => Asked::Nothing,
-            (Key::Enter, Ok(replicas)) => Asked::Sure(Change { deed: Deed::Scale(replicas), object }),
+            (Key::Escape, _) => Prompt::Nothing,
+            (Key::Enter, Ok(replicas)) => Prompt::Sure(Change { deed: Operation::Scale(replicas), object }),
             (Key::Char(digit @ '0'..='9'), _) => {
                 typed.push(digit);
-                Asked::Count(object, typed)
+                Prompt::Count(object, typed)
             }
             (Key::Backspace, _) => {
                 typed.pop();
-                Asked::Count(object, typed)
+                Prompt::Count(object, typed)
             }
-            _ => Asked::Count(object, typed),
+            _ => Prompt::Count(object, typed),
         };
     }
 
-    fn in_filter(&mut self, key: Key) {
+    fn handle_filter_key(&mut self, key: Key) {
         if key != Key::Enter && key != Key::Escape {
-            self.asked = Asked::Filter;
+            self.asked = Prompt::Filter;
         }
         let type_into = |filter: &mut String| match key {
             Key::Char(character) => filter.push(character),
@@ -352,33 +352,33 @@ impl Model {
         };
         match &mut self.text {
             Some(text) => type_into(&mut text.filter),
-            None => self.page.keeping(|page| type_into(&mut page.filter)),
+            None => self.page.preserve_selection(|page| type_into(&mut page.filter)),
         }
     }
 
-    fn in_text(&mut self, key: Key) {
+    fn handle_text_key(&mut self, key: Key) {
         let height = self.height.saturating_sub(2);
         let Some(text) = &mut self.text else { return };
-        let count = text.shown().len();
+        let count = text.visible_lines().len();
         let last = count.saturating_sub(height);
-        if let Some(to) = led(key, text.first(count, height), height, last + 1) {
-            text.go(to, count, height);
+        if let Some(to) = navigate(key, text.first(count, height), height, last + 1) {
+            text.scroll_to(to, count, height);
             return;
         }
         match key {
             Key::Escape if !text.filter.is_empty() => text.filter.clear(),
             Key::Escape | Key::Char('q') => self.text = None,
-            Key::Char('/') => self.asked = Asked::Filter,
-            Key::Char('?') => self.asked = Asked::Help,
-            Key::Right => text.left += ASIDE,
-            Key::Left => text.left = text.left.saturating_sub(ASIDE),
+            Key::Char('/') => self.asked = Prompt::Filter,
+            Key::Char('?') => self.asked = Prompt::Help,
+            Key::Right => text.left += SCROLL_STEP,
+            Key::Left => text.left = text.left.saturating_sub(SCROLL_STEP),
             _ => {}
         }
     }
 }
 
 /// The line that a navigation key moves to, among `count` lines of which `height` are visible.
-fn led(key: Key, from: usize, height: usize, count: usize) -> Option<usize> {
+fn navigate(key: Key, from: usize, height: usize, count: usize) -> Option<usize> {
     let to = match key {
         Key::Up | Key::Char('k') => from.saturating_sub(1),
         Key::Down | Key::Char('j') => from.saturating_add(1),
@@ -400,7 +400,7 @@ pub(super) mod tests {
 
     /// A swarm with the services `api`, `db` and `web`, which has one task.
     pub(in super::super) fn swarm(allows_changes: bool) -> Model {
-        let mut model = Model::new(Place::Swarm, allows_changes);
+        let mut model = Model::new(Scope::Swarm, allows_changes);
         model.resize(24);
         let service = |name: &str| {
             let (id, name) = (format!("id-{name}"), name.to_owned());
@@ -409,7 +409,7 @@ pub(super) mod tests {
         };
         let (id, service_id) = ("t1".to_owned(), "id-web".to_owned());
         let task = TaskLine { id, service: service_id, slot: 1, state: "running", ..TaskLine::default() };
-        model.take([News::Swarm(Overview {
+        model.apply_updates([News::Swarm(Overview {
             services: ["web", "api", "db"].map(service).into(),
             tasks: vec![TaskLine { desired: "running", ..task }],
             ..Overview::default()
@@ -427,7 +427,7 @@ pub(super) mod tests {
     }
 
     fn chosen(model: &Model) -> String {
-        model.page.object().map(|object| object.name).unwrap_or_default()
+        model.page.selected_object().map(|object| object.name).unwrap_or_default()
     }
 
     #[test]
@@ -436,11 +436,11 @@ pub(super) mod tests {
         press(&mut model, "j");
         assert_eq!(chosen(&model), "db");
         let gone = vec!["id-api".to_owned()];
-        model.take([News::Swarm(Overview { changes: true, gone, ..Overview::default() })]);
+        model.apply_updates([News::Swarm(Overview { changes: true, gone, ..Overview::default() })]);
         assert_eq!((chosen(&model).as_str(), model.page.chosen), ("db", 0));
         press(&mut model, "G");
         let gone = vec!["id-web".to_owned()];
-        model.take([News::Swarm(Overview { changes: true, gone, ..Overview::default() })]);
+        model.apply_updates([News::Swarm(Overview { changes: true, gone, ..Overview::default() })]);
         assert_eq!(chosen(&model), "db", "the last one that is left");
     }
 
@@ -450,12 +450,12 @@ pub(super) mod tests {
         press(&mut model, "G\n");
         assert_eq!((model.page.view, chosen(&model).as_str()), (View::Tasks, "web.1"));
         press(&mut model, "l");
-        let wanted = model.wanted().text.unwrap();
+        let wanted = model.subscription().text.unwrap();
         assert_eq!((wanted.0, wanted.1.id.as_str()), (Topic::Logs, "t1"));
         press(&mut model, "\u{1b}\u{1b}");
         assert_eq!((model.page.view, chosen(&model).as_str()), (View::Services, "web"));
         press(&mut model, "3");
-        assert_eq!((model.wanted().view, model.wanted().text), (View::Nodes, None));
+        assert_eq!((model.subscription().view, model.subscription().text), (View::Nodes, None));
         model.press(Key::BackTab);
         assert_eq!(model.page.view, View::Tasks);
         model.allows_changes = false;
@@ -469,25 +469,25 @@ pub(super) mod tests {
     fn a_filter_is_typed_and_cleared() {
         let mut model = swarm(false);
         press(&mut model, "/wEb\n");
-        assert_eq!((model.page.shown().len(), chosen(&model).as_str()), (1, "web"));
+        assert_eq!((model.page.visible_rows().len(), chosen(&model).as_str()), (1, "web"));
         press(&mut model, "\u{1b}");
-        assert_eq!((model.page.shown().len(), chosen(&model).as_str()), (3, "web"));
+        assert_eq!((model.page.visible_rows().len(), chosen(&model).as_str()), (3, "web"));
     }
 
     #[test]
     fn nothing_changes_unless_it_is_allowed_and_confirmed() {
         let mut model = swarm(false);
         assert_eq!(press(&mut model, "x"), None);
-        assert_eq!(model.asked, Asked::Nothing);
+        assert_eq!(model.asked, Prompt::Nothing);
         assert!(model.notice.as_ref().unwrap().1.contains("--allow-changes"));
         let mut model = swarm(true);
         assert_eq!(press(&mut model, "xn"), None);
         assert!(
-            matches!(press(&mut model, "xy"), Some(Action::Change(change)) if change.words() == "remove service api")
+            matches!(press(&mut model, "xy"), Some(Action::Change(change)) if change.describe() == "remove service api")
         );
         assert_eq!(press(&mut model, "c12x\n"), None, "it is asked for");
         let Some(Action::Change(change)) = press(&mut model, "y") else { panic!("{model:?}") };
-        assert_eq!((change.deed, change.words().as_str()), (Deed::Scale(12), "scale service api to 12"));
+        assert_eq!((change.deed, change.describe().as_str()), (Operation::Scale(12), "scale service api to 12"));
         assert_eq!(press(&mut model, "c\ny\u{1b}"), None, "no number is none");
     }
 
@@ -495,12 +495,12 @@ pub(super) mod tests {
     fn lines_of_a_text_that_was_left_are_not_shown() {
         let mut model = swarm(false);
         press(&mut model, "l");
-        let before = model.wanted();
+        let before = model.subscription();
         press(&mut model, "ql");
-        assert_ne!(model.wanted(), before, "the same log is read anew");
-        model.take([News::Lines(before.opened, vec!["late".to_owned()])]);
-        assert!(model.text.as_ref().unwrap().shown().is_empty());
-        model.take([News::Lines(model.wanted().opened, vec!["in time".to_owned()])]);
-        assert_eq!(model.text.as_ref().unwrap().shown(), ["in time"]);
+        assert_ne!(model.subscription(), before, "the same log is read anew");
+        model.apply_updates([News::Lines(before.opened, vec!["late".to_owned()])]);
+        assert!(model.text.as_ref().unwrap().visible_lines().is_empty());
+        model.apply_updates([News::Lines(model.subscription().opened, vec!["in time".to_owned()])]);
+        assert_eq!(model.text.as_ref().unwrap().visible_lines(), ["in time"]);
     }
 }

@@ -34,7 +34,7 @@ pub(super) type Usages = BTreeMap<String, Usage>;
 
 /// The latest known state.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct Snapshot {
     nodes: BTreeMap<String, NodeLine>,
     services: BTreeMap<String, ServiceLine>,
     tasks: BTreeMap<String, TaskLine>,
@@ -50,7 +50,7 @@ pub(super) struct Seen {
 
 /// Task counts of a service or a stack.
 #[derive(Debug, Clone, Copy, Default)]
-struct Count {
+struct TaskCounts {
     running: u64,
     wanted: u64,
     done: u64,
@@ -58,15 +58,15 @@ struct Count {
 
 impl Usage {
     /// From a row of `top` or of `stats`.
-    pub(super) fn of(row: &Value) -> Self {
+    pub(super) fn from_row(row: &Value) -> Self {
         let text = |field: &str| row.get(field).and_then(Value::as_str).unwrap_or(UNKNOWN).to_owned();
         Self { cpu: text("CPUPerc"), memory: text("MemUsage") }
     }
 }
 
-impl Seen {
+impl Snapshot {
     /// Applies a full or incremental overview of the swarm.
-    pub(super) fn take(&mut self, told: Overview) {
+    pub(super) fn apply_overview(&mut self, told: Overview) {
         let Overview { changes, nodes, services, tasks, networks, gone } = told;
         if !changes {
             self.nodes.clear();
@@ -86,20 +86,20 @@ impl Seen {
         self.networks.extend(networks.into_iter().map(|network| (network.id.clone(), network)));
     }
 
-    pub(super) fn take_containers(&mut self, containers: Vec<Summary>) {
+    pub(super) fn set_containers(&mut self, containers: Vec<Summary>) {
         self.containers = containers;
     }
 
-    pub(super) fn take_images(&mut self, images: Vec<Image>) {
+    pub(super) fn set_images(&mut self, images: Vec<Image>) {
         self.images = images;
     }
 
-    pub(super) fn take_volumes(&mut self, volumes: Vec<Volume>) {
+    pub(super) fn set_volumes(&mut self, volumes: Vec<Volume>) {
         self.volumes = volumes;
     }
 
     /// Sets this host's networks.
-    pub(super) fn take_networks(&mut self, networks: Vec<Network>) {
+    pub(super) fn set_networks(&mut self, networks: Vec<Network>) {
         let line = |network: Network| {
             let Network { id, name, driver, ipam, .. } = network;
             let subnets = ipam.config.into_iter().flatten().filter_map(|pool| pool.subnet).collect();
@@ -108,14 +108,14 @@ impl Seen {
         self.networks = networks.into_iter().map(line).collect();
     }
 
-    pub(super) fn take_usages(&mut self, usages: Usages) {
+    pub(super) fn set_usages(&mut self, usages: Usages) {
         self.usages = usages;
     }
 
-    pub(super) fn take_events(&mut self, events: &[Message]) {
+    pub(super) fn add_events(&mut self, events: &[Message]) {
         for event in events {
             self.told += 1;
-            self.events.push_front(happened(self.told, event));
+            self.events.push_front(event_row(self.told, event));
         }
         self.events.truncate(EVENTS_MAX);
     }
@@ -136,7 +136,7 @@ impl Seen {
     }
 
     /// The status of the opened service: its update or rollback, or its allocation error.
-    pub(super) fn remark(&self, within: Option<&Object>) -> String {
+    pub(super) fn service_status(&self, within: Option<&Object>) -> String {
         let service = within.filter(|object| object.view == View::Services).and_then(|one| self.services.get(&one.id));
         let Some(service) = service else { return String::new() };
         let said = [service.update, &service.update_message, &service.trouble];
@@ -149,8 +149,8 @@ impl Seen {
     }
 
     /// The tasks of each service, by its id.
-    fn counts(&self) -> BTreeMap<&str, Count> {
-        let mut counts: BTreeMap<&str, Count> = BTreeMap::new();
+    fn counts(&self) -> BTreeMap<&str, TaskCounts> {
+        let mut counts: BTreeMap<&str, TaskCounts> = BTreeMap::new();
         for task in self.tasks.values() {
             let count = counts.entry(&task.service).or_default();
             let is_wanted = task.desired == "running";
@@ -174,7 +174,7 @@ impl Seen {
         rows
     }
 
-    fn service(&self, service: &ServiceLine, counts: &BTreeMap<&str, Count>) -> Row {
+    fn service(&self, service: &ServiceLine, counts: &BTreeMap<&str, TaskCounts>) -> Row {
         let count = counts.get(service.id.as_str()).copied().unwrap_or_default();
         let wanted = service.replicas.unwrap_or(count.wanted);
         let is_job = service.mode.contains("job") || service.mode == "cron";
@@ -242,7 +242,7 @@ impl Seen {
             "" => task.state.to_owned(),
             health => format!("{} ({health})", task.state),
         };
-        let since = Timestamp::from_millisecond(task.since).map(clock).unwrap_or_default();
+        let since = Timestamp::from_millisecond(task.since).map(format_time).unwrap_or_default();
         let (name, node) = (self.task_name(task), self.node_name(&task.node).to_owned());
         let cells = vec![name.clone(), node, state, task.desired.to_owned(), since, task.trouble.clone()];
         Row { id: task.id.clone(), name, tone, cells }
@@ -274,7 +274,7 @@ impl Seen {
 
     fn stack_rows(&self) -> Vec<Row> {
         let counts = self.counts();
-        let mut stacks: BTreeMap<&str, (u64, Count)> = BTreeMap::new();
+        let mut stacks: BTreeMap<&str, (u64, TaskCounts)> = BTreeMap::new();
         for service in self.services.values().filter(|service| !service.stack.is_empty()) {
             let count = counts.get(service.id.as_str()).copied().unwrap_or_default();
             let (services, all) = stacks.entry(&service.stack).or_default();
@@ -282,7 +282,7 @@ impl Seen {
             all.running += count.running;
             all.wanted += count.wanted;
         }
-        let row = |(name, (services, count)): (&str, (u64, Count))| {
+        let row = |(name, (services, count)): (&str, (u64, TaskCounts))| {
             let tone = if count.running < count.wanted { Tone::Busy } else { Tone::Usual };
             let tasks = format!("{}/{}", count.running, count.wanted);
             let cells = vec![name.to_owned(), services.to_string(), tasks];
@@ -327,7 +327,7 @@ fn image(image: &Image) -> Option<Row> {
     let shown = images::first_row(image, false, Timestamp::UNIX_EPOCH)?;
     let text = |field: &str| shown.get(field).and_then(Value::as_str).unwrap_or_default().to_owned();
     let name = format!("{}:{}", text("Repository"), text("Tag"));
-    let created = Timestamp::from_second(image.created).map(clock).unwrap_or_default();
+    let created = Timestamp::from_second(image.created).map(format_time).unwrap_or_default();
     let cells = vec![name.clone(), text("ID"), text("Size"), created];
     Some(Row { id: image.id.clone(), name, tone: Tone::Usual, cells })
 }
@@ -337,20 +337,20 @@ fn volume(volume: &Volume) -> Row {
     Row { id: name.clone(), name: name.clone(), tone: Tone::Usual, cells: vec![name, driver, mountpoint] }
 }
 
-fn happened(number: u64, event: &Message) -> Row {
+fn event_row(number: u64, event: &Message) -> Row {
     let named = event.actor.attributes.get("name");
     let name = named.unwrap_or(&event.actor.id).clone();
     let is_told = |key: &str| matches!(key, "name" | "image" | "task" | "service");
     let more = event.actor.attributes.iter().filter(|(key, _)| !is_told(key));
     let more: Vec<String> = more.map(|(key, value)| format!("{key}={value}")).collect();
-    let time = Timestamp::from_nanosecond(event.time_nano.into()).map(clock).unwrap_or_default();
+    let time = Timestamp::from_nanosecond(event.time_nano.into()).map(format_time).unwrap_or_default();
     let cells = vec![time, event.kind.clone(), event.action.clone(), name.clone(), more.join(" ")];
     let is_bad = matches!(event.action.as_str(), "failed" | "rejected" | "oom" | "health_status: unhealthy");
     Row { id: number.to_string(), name, tone: if is_bad { Tone::Bad } else { Tone::Usual }, cells }
 }
 
 /// An absolute time, as in `ls -l`: an age would need constant redrawing.
-fn clock(time: Timestamp) -> String {
+fn format_time(time: Timestamp) -> String {
     time.to_zoned(zone()).strftime("%b %e %H:%M:%S").to_string()
 }
 
@@ -375,9 +375,9 @@ mod tests {
         NodeLine { id, name, state: "ready", availability: "active", role: "worker", ..NodeLine::default() }
     }
 
-    fn swarm() -> Seen {
-        let mut seen = Seen::default();
-        seen.take(Overview {
+    fn swarm() -> Snapshot {
+        let mut seen = Snapshot::default();
+        seen.apply_overview(Overview {
             nodes: vec![node()],
             services: vec![service("s1", "web", Some(2)), service("s0", "zoo", Some(0))],
             tasks: vec![
@@ -405,12 +405,12 @@ mod tests {
         );
         assert_eq!(tasks.iter().map(|row| row.tone).collect::<Vec<_>>(), [Tone::Usual, Tone::Over, Tone::Busy]);
         let (gone, tasks) = (vec!["t0".to_owned(), "s0".to_owned()], vec![task("t2", 2, "running", "running")]);
-        seen.take(Overview { changes: true, gone, tasks, ..Overview::default() });
+        seen.apply_overview(Overview { changes: true, gone, tasks, ..Overview::default() });
         assert_eq!(cells(&seen.rows(View::Services, None), 2), ["web 2/2"]);
         assert_eq!(cells(&seen.rows(View::Stacks, None), 3), ["shop 1 2/2"]);
         assert_eq!(cells(&seen.rows(View::Nodes, None), 5), ["node1 ready active worker 2"]);
         // Another leader tells all of it again.
-        seen.take(Overview { nodes: vec![node()], ..Overview::default() });
+        seen.apply_overview(Overview { nodes: vec![node()], ..Overview::default() });
         assert!(seen.rows(View::Services, None).is_empty() && seen.rows(View::Nodes, None).len() == 1);
     }
 
@@ -431,9 +431,9 @@ mod tests {
         let mut seen = swarm();
         let update_message = "update paused due to failure".to_owned();
         let stuck = ServiceLine { update: "paused", update_message, ..service("s1", "web", Some(1)) };
-        seen.take(Overview { changes: true, services: vec![stuck], ..Overview::default() });
+        seen.apply_overview(Overview { changes: true, services: vec![stuck], ..Overview::default() });
         let object = Object { view: View::Services, id: "s1".to_owned(), name: "web".to_owned() };
-        assert_eq!(seen.remark(Some(&object)), "paused: update paused due to failure");
+        assert_eq!(seen.service_status(Some(&object)), "paused: update paused due to failure");
         let rows = seen.rows(View::Services, None);
         assert_eq!((cells(&rows, 3)[0].as_str(), rows[0].tone), ("web 1/1 paused", Tone::Bad));
     }
@@ -441,8 +441,8 @@ mod tests {
     #[test]
     fn what_is_used_is_shown_where_it_is_known() {
         let mut seen = swarm();
-        let usage = Usage::of(&json!({"CPUPerc": "1.50%", "MemUsage": "64MiB / 1GiB"}));
-        seen.take_usages([("s1".to_owned(), usage)].into());
+        let usage = Usage::from_row(&json!({"CPUPerc": "1.50%", "MemUsage": "64MiB / 1GiB"}));
+        seen.set_usages([("s1".to_owned(), usage)].into());
         let rows = seen.rows(View::Services, None);
         let used: Vec<&[String]> = rows.iter().map(|row| &row.cells[3..5]).collect();
         assert_eq!(used, [["  1.50%", "   64MiB"], ["     --", "      --"]]);
@@ -450,15 +450,15 @@ mod tests {
 
     #[test]
     fn containers_say_how_they_ended_and_events_what_happened() {
-        let mut seen = Seen::default();
+        let mut seen = Snapshot::default();
         let (names, state) = (vec!["/web".to_owned()], "exited".to_owned());
         let status = "Exited (7) 5 seconds ago".to_owned();
-        seen.take_containers(vec![Summary { names, state, status, ..Summary::default() }]);
+        seen.set_containers(vec![Summary { names, state, status, ..Summary::default() }]);
         assert_eq!(cells(&seen.rows(View::Containers, None), 2), ["web exited (7)"]);
         let mut event = Message { kind: "container".to_owned(), action: "die".to_owned(), ..Message::default() };
         event.actor.attributes =
             [("exitCode", "1"), ("name", "web.1")].map(|(a, b)| (a.to_owned(), b.to_owned())).into();
-        seen.take_events(&vec![event; EVENTS_MAX + 1]);
+        seen.add_events(&vec![event; EVENTS_MAX + 1]);
         let rows = seen.rows(View::Events, None);
         assert_eq!(
             (rows.len(), &rows[0].cells[1..]),

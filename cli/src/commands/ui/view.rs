@@ -23,12 +23,12 @@ pub(super) enum View {
 
 /// Whether the swarm or the local host is shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum Scope {
     Swarm,
     Machine,
 }
 
-impl Place {
+impl Scope {
     /// Its tabs, in the order of their digit keys.
     pub(super) fn views(self) -> &'static [View] {
         use View::{Containers, Events, Images, Networks, Nodes, Services, Stacks, Tasks, Volumes};
@@ -84,7 +84,7 @@ impl View {
     }
 
     /// The view of an object's children.
-    pub(super) fn below(self) -> Option<Self> {
+    pub(super) fn child_view(self) -> Option<Self> {
         match self {
             Self::Services | Self::Nodes => Some(Self::Tasks),
             Self::Stacks => Some(Self::Services),
@@ -93,7 +93,7 @@ impl View {
     }
 
     /// Whether its objects have logs and can run a shell.
-    pub(super) fn runs(self) -> bool {
+    pub(super) fn has_processes(self) -> bool {
         matches!(self, Self::Services | Self::Tasks | Self::Containers)
     }
 }
@@ -155,7 +155,7 @@ impl Text {
     }
 
     /// Appends lines, dropping the oldest beyond the limits.
-    pub(super) fn take(&mut self, lines: Vec<String>) {
+    pub(super) fn append(&mut self, lines: Vec<String>) {
         self.bytes += lines.iter().map(String::len).sum::<usize>();
         self.lines.extend(lines);
         while self.lines.len() > LINES_MAX || self.bytes > BYTES_MAX {
@@ -167,7 +167,7 @@ impl Text {
     }
 
     /// The lines that match the filter.
-    pub(super) fn shown(&self) -> Vec<&str> {
+    pub(super) fn visible_lines(&self) -> Vec<&str> {
         self.lines.iter().map(String::as_str).filter(|line| matches(line, &self.filter)).collect()
     }
 
@@ -178,7 +178,7 @@ impl Text {
     }
 
     /// Scrolls to a line. Scrolling to the end of a log follows it.
-    pub(super) fn go(&mut self, to: usize, count: usize, height: usize) {
+    pub(super) fn scroll_to(&mut self, to: usize, count: usize, height: usize) {
         let is_end = to >= count.saturating_sub(height) && self.topic == Topic::Logs;
         self.top = (!is_end).then_some(to);
     }
@@ -190,7 +190,7 @@ pub(super) fn matches(text: &str, part: &str) -> bool {
 }
 
 /// Strips escape sequences and control characters from process output.
-pub(super) fn plain(printed: &[u8]) -> String {
+pub(super) fn strip_control_sequences(printed: &[u8]) -> String {
     let text = String::from_utf8_lossy(printed);
     let mut shown = String::with_capacity(text.len());
     let mut characters = text.chars().peekable();
@@ -223,34 +223,34 @@ mod tests {
     #[test]
     fn a_log_follows_its_end_until_somebody_looks_back() {
         let mut text = Text::new(Topic::Logs, object());
-        text.take(lines(0..100));
+        text.append(lines(0..100));
         assert_eq!(text.first(100, 10), 90);
-        text.go(50, 100, 10);
-        text.take(lines(100..200));
+        text.scroll_to(50, 100, 10);
+        text.append(lines(100..200));
         assert_eq!(text.first(200, 10), 50);
-        text.go(190, 200, 10);
-        text.take(lines(200..300));
+        text.scroll_to(190, 200, 10);
+        text.append(lines(200..300));
         assert_eq!(text.first(300, 10), 290);
-        text.go(50, 300, 10);
-        text.take(lines(300..LINES_MAX + 20));
-        assert_eq!((text.shown().len(), text.shown()[30]), (LINES_MAX, "line 50"));
+        text.scroll_to(50, 300, 10);
+        text.append(lines(300..LINES_MAX + 20));
+        assert_eq!((text.visible_lines().len(), text.visible_lines()[30]), (LINES_MAX, "line 50"));
         assert_eq!(text.first(LINES_MAX, 10), 30, "the same line");
-        text.take(vec!["x".repeat(BYTES_MAX / 4); 5]);
-        assert_eq!(text.shown().len(), 4, "long ones leave room for few");
+        text.append(vec!["x".repeat(BYTES_MAX / 4); 5]);
+        assert_eq!(text.visible_lines().len(), 4, "long ones leave room for few");
     }
 
     #[test]
     fn what_is_inspected_begins_at_its_beginning() {
         let mut text = Text::new(Topic::Inspect, object());
-        text.take(lines(0..100));
+        text.append(lines(0..100));
         assert_eq!(text.first(100, 10), 0);
         text.filter = "LINE 9".to_owned();
-        assert_eq!(text.shown().len(), 11);
+        assert_eq!(text.visible_lines().len(), 11);
     }
 
     #[test]
     fn nothing_printed_acts_on_the_terminal() {
-        assert_eq!(plain(b"\x1b[1;31mred\x1b[0m\tand \x07bell\r\n"), "red    and bell");
-        assert_eq!(plain(b"\x1b]0;title\x1b[2J\xff"), "]0;title\u{fffd}");
+        assert_eq!(strip_control_sequences(b"\x1b[1;31mred\x1b[0m\tand \x07bell\r\n"), "red    and bell");
+        assert_eq!(strip_control_sequences(b"\x1b]0;title\x1b[2J\xff"), "]0;title\u{fffd}");
     }
 }

@@ -9,21 +9,21 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Result, bail};
 use jiff::Timestamp;
-use skep_engine::images::BuildNews;
+use skep_engine::images::BuildProgress;
 
 use self::plain::Plain;
 use self::screen::Screen;
 use self::steps::Steps;
 
 /// Shows one build on the standard error.
-pub(crate) struct BuildProgress(Mutex<Shown>);
+pub(crate) struct BuildDisplay(Mutex<ProgressState>);
 
-struct Shown {
+struct ProgressState {
     steps: Steps,
-    way: Way,
+    way: Renderer,
 }
 
-enum Way {
+enum Renderer {
     Plain(Plain),
     Screen(Screen),
     /// Raw JSON, one line per update.
@@ -32,27 +32,27 @@ enum Way {
     Quiet,
 }
 
-impl BuildProgress {
+impl BuildDisplay {
     /// Takes Docker's `--progress` modes: `auto`, `plain`, `tty`, `rawjson` or `quiet`.
     ///
     /// # Errors
     /// There is no terminal for `tty`.
     pub(crate) fn new(way: &str) -> Result<Self> {
         let way = match (way, std::io::stderr().is_terminal()) {
-            ("quiet", _) => Way::Quiet,
-            ("rawjson", _) => Way::Raw,
-            ("auto" | "tty", true) => Way::Screen(Screen::new()),
+            ("quiet", _) => Renderer::Quiet,
+            ("rawjson", _) => Renderer::Raw,
+            ("auto" | "tty", true) => Renderer::Screen(Screen::new()),
             ("tty", false) => bail!("--progress tty needs a terminal on the standard error"),
-            _ => Way::Plain(Plain::default()),
+            _ => Renderer::Plain(Plain::default()),
         };
-        Ok(Self(Mutex::new(Shown { steps: Steps::default(), way })))
+        Ok(Self(Mutex::new(ProgressState { steps: Steps::default(), way })))
     }
 
     /// Records an update, to be shown at the next refresh.
-    pub(crate) fn hear(&self, news: BuildNews) {
-        let mut shown = self.shown();
-        if !matches!(shown.way, Way::Raw) {
-            shown.steps.hear(news, Timestamp::now());
+    pub(crate) fn record(&self, news: BuildProgress) {
+        let mut shown = self.lock_state();
+        if !matches!(shown.way, Renderer::Raw) {
+            shown.steps.apply_update(news, Timestamp::now());
         } else if news.place.is_none() {
             eprintln!("{}", news.to_json());
         }
@@ -60,30 +60,30 @@ impl BuildProgress {
 
     /// Shows the current state; call it periodically.
     pub(crate) fn refresh(&self) {
-        self.shown().show();
+        self.lock_state().show();
     }
 
     /// Shows the final state, and the output of failed steps.
     pub(crate) fn finish(&self) {
-        let mut shown = self.shown();
+        let mut shown = self.lock_state();
         shown.show();
-        if let Way::Screen(screen) = &shown.way {
+        if let Renderer::Screen(screen) = &shown.way {
             screen.finish(&shown.steps);
         }
         eprint!("{}", shown.steps.failures());
     }
 
-    fn shown(&self) -> MutexGuard<'_, Shown> {
+    fn lock_state(&self) -> MutexGuard<'_, ProgressState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Shown {
+impl ProgressState {
     fn show(&mut self) {
         match &mut self.way {
-            Way::Plain(plain) => eprint!("{}", plain.lines(&self.steps, Timestamp::now())),
-            Way::Screen(screen) => screen.draw(&self.steps),
-            Way::Quiet | Way::Raw => {}
+            Renderer::Plain(plain) => eprint!("{}", plain.lines(&self.steps, Timestamp::now())),
+            Renderer::Screen(screen) => screen.draw(&self.steps),
+            Renderer::Quiet | Renderer::Raw => {}
         }
     }
 }

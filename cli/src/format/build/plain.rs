@@ -7,16 +7,16 @@ use skep_engine::images::StepCount;
 use super::steps::{End, Step, Steps, amount, seconds};
 
 /// Seconds that the current step may be silent before other running steps are printed.
-const PATIENCE: f64 = 5.0;
+const SILENCE_SECONDS_MAX: f64 = 5.0;
 /// A counter gets another line after advancing by this fraction of its total, or after this many seconds.
-const PROGRESS: f64 = 0.05;
-const PAUSE: f64 = 5.0;
+const COUNTER_STEP_FRACTION: f64 = 0.05;
+const COUNTER_INTERVAL_SECONDS: f64 = 5.0;
 
 /// Tracks what has been printed so far.
 #[derive(Debug, Default)]
 pub(super) struct Plain {
     /// One entry per step.
-    told: Vec<Told>,
+    told: Vec<PrintedStep>,
     /// The last step number assigned.
     number: usize,
     /// The step being printed, and when it last printed.
@@ -24,7 +24,7 @@ pub(super) struct Plain {
 }
 
 #[derive(Debug, Default)]
-struct Told {
+struct PrintedStep {
     /// 0 until the step is first printed.
     number: usize,
     lines: usize,
@@ -32,7 +32,7 @@ struct Told {
     is_over: bool,
 }
 
-impl Told {
+impl PrintedStep {
     fn counts<'a>(&self, step: &'a Step) -> Vec<&'a StepCount> {
         let last = |count: &StepCount| self.counts.iter().find(|told| told.name == count.name);
         step.counts.iter().filter(|count| is_due(count, last(count))).collect()
@@ -43,7 +43,7 @@ impl Told {
             || step.end().is_some()
             || step.lines().len() > self.lines
             || !self.counts(step).is_empty();
-        step.has_begun() && !self.is_over && is_news
+        step.has_started() && !self.is_over && is_news
     }
 }
 
@@ -51,17 +51,17 @@ fn is_due(count: &StepCount, last: Option<&StepCount>) -> bool {
     let Some(last) = last else { return true };
     let more = count.current.saturating_sub(last.current) as f64;
     let after = last.at.zip(count.at).map(|(last, now)| seconds(last, now)).unwrap_or_default();
-    let is_worth_it = more >= PROGRESS * count.total as f64 || after >= PAUSE;
+    let is_worth_it = more >= COUNTER_STEP_FRACTION * count.total as f64 || after >= COUNTER_INTERVAL_SECONDS;
     last.completed.is_none() && (count.completed.is_some() || (more > 0.0 && is_worth_it))
 }
 
 impl Plain {
     /// The new lines to print.
     pub(super) fn lines(&mut self, steps: &Steps, now: Timestamp) -> String {
-        self.told.resize_with(steps.all.len(), Told::default);
+        self.told.resize_with(steps.all.len(), PrintedStep::default);
         let mut text = String::new();
         while let Some(next) = self.next(steps, now) {
-            self.tell(next, &steps.all[next], now, &mut text);
+            self.write_step(next, &steps.all[next], now, &mut text);
         }
         text
     }
@@ -72,11 +72,11 @@ impl Plain {
         let current = self.current.map(|(at, _)| at).filter(has_more);
         let ended = (0..steps.all.len()).filter(|at| steps.all[*at].end().is_some() && has_more(at));
         let ended = ended.min_by_key(|at| steps.all[*at].told.completed);
-        let is_free = self.current.is_none_or(|(_, last)| seconds(last, now) > PATIENCE);
+        let is_free = self.current.is_none_or(|(_, last)| seconds(last, now) > SILENCE_SECONDS_MAX);
         current.or(ended).or_else(|| (0..steps.all.len()).find(has_more).filter(|_| is_free))
     }
 
-    fn tell(&mut self, at: usize, step: &Step, now: Timestamp, text: &mut String) {
+    fn write_step(&mut self, at: usize, step: &Step, now: Timestamp, text: &mut String) {
         if self.current.is_none_or(|(current, _)| current != at) {
             if let Some((left, _)) = self.current {
                 text.push_str(&format!("#{} ...\n", self.told[left].number));
@@ -95,7 +95,7 @@ impl Plain {
         let number = told.number;
         let counts: Vec<StepCount> = told.counts(step).into_iter().cloned().collect();
         for count in counts {
-            text.push_str(&format!("#{number} {}\n", counted(&count)));
+            text.push_str(&format!("#{number} {}\n", format_counter(&count)));
             told.counts.retain(|known| known.name != count.name);
             told.counts.push(count);
         }
@@ -115,7 +115,7 @@ impl Plain {
     }
 }
 
-fn counted(count: &StepCount) -> String {
+fn format_counter(count: &StepCount) -> String {
     let time = count.started.zip(count.completed.or(count.at)).map(|(began, end)| seconds(began, end));
     let time = time.filter(|time| *time > 0.01).map(|time| format!(" {time:.1}s")).unwrap_or_default();
     let done = if count.completed.is_some() { " done" } else { "" };
@@ -124,7 +124,7 @@ fn counted(count: &StepCount) -> String {
 
 #[cfg(test)]
 mod tests {
-    use skep_engine::images::BuildNews;
+    use skep_engine::images::BuildProgress;
 
     use super::super::steps::tests::{at, said, step, steps};
     use super::*;
@@ -132,8 +132,8 @@ mod tests {
     #[test]
     fn steps_that_go_on_together_are_told_one_after_the_other() {
         let (mut all, mut plain) = (Steps::default(), Plain::default());
-        let mut hear = |news: BuildNews, tenths: i64| {
-            all.hear(news, at(tenths));
+        let mut hear = |news: BuildProgress, tenths: i64| {
+            all.apply_update(news, at(tenths));
             plain.lines(&all, at(tenths))
         };
         assert_eq!(hear(steps(vec![step("a", 0, None), step("b", 0, None)]), 0), "#1 step a\n");
@@ -150,7 +150,7 @@ mod tests {
     #[test]
     fn what_is_counted_is_told_when_it_is_worth_it() {
         let (mut all, mut plain) = (Steps::default(), Plain::default());
-        all.hear(steps(vec![step("a", 0, None)]), at(0));
+        all.apply_update(steps(vec![step("a", 0, None)]), at(0));
         let mut hear = |current: u64, tenths: i64, is_done: bool| {
             let count = StepCount {
                 step: "a".to_owned(),
@@ -161,7 +161,7 @@ mod tests {
                 started: Some(at(0)),
                 completed: is_done.then(|| at(tenths)),
             };
-            all.hear(BuildNews { counts: vec![count], ..BuildNews::default() }, at(tenths));
+            all.apply_update(BuildProgress { counts: vec![count], ..BuildProgress::default() }, at(tenths));
             plain.lines(&all, at(tenths))
         };
         assert_eq!(hear(10, 1, false), "#1 step a\n#1 layer 10B / 1kB 0.1s\n");

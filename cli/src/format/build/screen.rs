@@ -26,7 +26,7 @@ impl Screen {
 
     pub(super) fn draw(&self, steps: &Steps) {
         let (rows, columns) = size();
-        let mut lines = lines(steps, steps.there(Timestamp::now()), columns);
+        let mut lines = lines(steps, steps.server_time(Timestamp::now()), columns);
         // Keep the heading and the last lines.
         let more = lines.len().saturating_sub(rows.saturating_sub(1).max(2));
         lines.drain(1..=more);
@@ -36,7 +36,7 @@ impl Screen {
     /// Prints the complete final state.
     pub(super) fn finish(&self, steps: &Steps) {
         self.0.finish_and_clear();
-        eprintln!("{}", lines(steps, steps.there(Timestamp::now()), size().1).join("\n"));
+        eprintln!("{}", lines(steps, steps.server_time(Timestamp::now()), size().1).join("\n"));
     }
 }
 
@@ -53,13 +53,13 @@ fn lines(steps: &Steps, now: Timestamp, columns: usize) -> Vec<String> {
     let is_over = ended == known && known > 0;
     let finished = if is_over { " FINISHED" } else { "" };
     let mut lines = vec![format!("[+] Building {:.1}s ({ended}/{known}){finished}", seconds(began, now).max(0.0))];
-    let mut begun: Vec<&Step> = steps.all.iter().filter(|step| step.has_begun()).collect();
+    let mut begun: Vec<&Step> = steps.all.iter().filter(|step| step.has_started()).collect();
     begun.sort_by_key(|step| step.told.started);
-    begun.into_iter().for_each(|step| add(step, now, columns, &mut lines));
+    begun.into_iter().for_each(|step| push_step_lines(step, now, columns, &mut lines));
     lines
 }
 
-fn add(step: &Step, now: Timestamp, columns: usize, lines: &mut Vec<String>) {
+fn push_step_lines(step: &Step, now: Timestamp, columns: usize, lines: &mut Vec<String>) {
     let state = match step.end() {
         Some(End::Cached) => "CACHED ",
         Some(End::Canceled) => "CANCELED ",
@@ -73,7 +73,7 @@ fn add(step: &Step, now: Timestamp, columns: usize, lines: &mut Vec<String>) {
     }
     if step.end().is_none() {
         let last = &step.said[step.said.len().saturating_sub(LAST_LINES)..];
-        lines.extend(last.iter().map(|line| cut(&format!(" => => # {line}"), columns)));
+        lines.extend(last.iter().map(|line| sanitize_line(&format!(" => => # {line}"), columns)));
     }
 }
 
@@ -81,11 +81,11 @@ fn add(step: &Step, now: Timestamp, columns: usize, lines: &mut Vec<String>) {
 fn row(text: &str, seconds: f64, columns: usize) -> String {
     let time = format!(" {seconds:.1}s");
     let room = columns.saturating_sub(time.len());
-    format!("{:<room$}{time}", cut(text, room))
+    format!("{:<room$}{time}", sanitize_line(text, room))
 }
 
 /// Strips control characters, which could move the cursor, and truncates to the line width.
-fn cut(text: &str, columns: usize) -> String {
+fn sanitize_line(text: &str, columns: usize) -> String {
     text.chars().filter(|character| !character.is_control()).take(columns).collect()
 }
 
@@ -97,8 +97,8 @@ mod tests {
     #[test]
     fn what_goes_on_shows_what_it_says() {
         let mut all = Steps::default();
-        all.hear(steps(vec![step("a", 0, Some(12)), step("b", 10, None)]), at(0));
-        all.hear(said("b", 11, "\u{1b}a word that is too long\n"), at(0));
+        all.apply_update(steps(vec![step("a", 0, Some(12)), step("b", 10, None)]), at(0));
+        all.apply_update(said("b", 11, "\u{1b}a word that is too long\n"), at(0));
         let shown = lines(&all, at(15), 24);
         let row = |text: &str, time: &str| format!("{text:<19} {time}");
         let expected = [
@@ -108,7 +108,7 @@ mod tests {
             " => => # 0.100 a word th".to_owned(),
         ];
         assert_eq!(shown, expected);
-        all.hear(steps(vec![step("b", 10, Some(15))]), at(0));
+        all.apply_update(steps(vec![step("b", 10, Some(15))]), at(0));
         assert!(lines(&all, at(15), 24)[0].ends_with("(2/2) FINISHED"));
     }
 }

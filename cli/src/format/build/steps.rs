@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use jiff::Timestamp;
 use skep_common::human;
-use skep_engine::images::{BuildNews, BuildStep, StepCount, StepOutput};
+use skep_engine::images::{BuildProgress, BuildStep, StepCount, StepOutput};
 
 /// How many output lines of a failed step are repeated.
 const LAST_LINES: usize = 10;
@@ -47,7 +47,7 @@ pub(super) enum End {
 
 impl Steps {
     /// Applies an update; `now` is local time.
-    pub(super) fn hear(&mut self, news: BuildNews, now: Timestamp) {
+    pub(super) fn apply_update(&mut self, news: BuildProgress, now: Timestamp) {
         for told in news.steps {
             if let Some(started) = told.started {
                 self.ahead.get_or_insert_with(|| seconds(started, now));
@@ -72,7 +72,7 @@ impl Steps {
         }
         for output in news.output {
             if let Some(step) = self.find(&output.step) {
-                step.say(&output);
+                step.append_output(&output);
             }
         }
         for (step, warning) in news.warnings {
@@ -89,7 +89,7 @@ impl Steps {
     }
 
     /// Converts local time to the server's clock.
-    pub(super) fn there(&self, now: Timestamp) -> Timestamp {
+    pub(super) fn server_time(&self, now: Timestamp) -> Timestamp {
         let ahead = jiff::SignedDuration::try_from_secs_f64(self.ahead.unwrap_or_default()).unwrap_or_default();
         now.checked_sub(ahead).unwrap_or(now)
     }
@@ -118,7 +118,7 @@ impl Step {
         }
     }
 
-    fn say(&mut self, output: &StepOutput) {
+    fn append_output(&mut self, output: &StepOutput) {
         let text = String::from_utf8_lossy(&output.text);
         for line in text.split_inclusive('\n') {
             let words = line.trim_end_matches(['\n', '\r']);
@@ -135,7 +135,7 @@ impl Step {
         }
     }
 
-    pub(super) fn has_begun(&self) -> bool {
+    pub(super) fn has_started(&self) -> bool {
         self.told.started.is_some()
     }
 
@@ -194,28 +194,28 @@ pub(super) mod tests {
         }
     }
 
-    pub(in super::super) fn said(id: &str, tenths: i64, text: &str) -> BuildNews {
+    pub(in super::super) fn said(id: &str, tenths: i64, text: &str) -> BuildProgress {
         let output =
             StepOutput { step: id.to_owned(), at: Some(at(tenths)), stream: 1, text: text.as_bytes().to_vec() };
-        BuildNews { output: vec![output], ..BuildNews::default() }
+        BuildProgress { output: vec![output], ..BuildProgress::default() }
     }
 
-    pub(in super::super) fn steps(steps: Vec<BuildStep>) -> BuildNews {
-        BuildNews { steps, ..BuildNews::default() }
+    pub(in super::super) fn steps(steps: Vec<BuildStep>) -> BuildProgress {
+        BuildProgress { steps, ..BuildProgress::default() }
     }
 
     #[test]
     fn a_failed_step_tells_its_last_words() {
         let mut all = Steps::default();
-        all.hear(steps(vec![step("a", 0, None)]), at(0));
-        (0..12).for_each(|line| all.hear(said("a", line, &format!("{line}\n")), at(0)));
-        all.hear(said("a", 20, "half a "), at(0));
+        all.apply_update(steps(vec![step("a", 0, None)]), at(0));
+        (0..12).for_each(|line| all.apply_update(said("a", line, &format!("{line}\n")), at(0)));
+        all.apply_update(said("a", 20, "half a "), at(0));
         assert_eq!(all.all[0].lines().len(), 12);
-        all.hear(said("a", 20, "line"), at(0));
+        all.apply_update(said("a", 20, "line"), at(0));
         let failed = BuildStep { error: "exit code: 1".to_owned(), ..step("a", 0, Some(21)) };
         let canceled = BuildStep { error: "x: context canceled".to_owned(), ..step("b", 0, Some(21)) };
-        all.hear(steps(vec![failed, canceled]), at(0));
-        all.hear(BuildNews { place: Some("Dockerfile:3\n".to_owned()), ..BuildNews::default() }, at(0));
+        all.apply_update(steps(vec![failed, canceled]), at(0));
+        all.apply_update(BuildProgress { place: Some("Dockerfile:3\n".to_owned()), ..BuildProgress::default() }, at(0));
         let told = all.failures();
         assert!(told.starts_with("------\n > step a:\n0.300 3\n"), "{told}");
         assert!(told.ends_with("2.000 half a line\n------\nDockerfile:3\n") && !told.contains("step b"), "{told}");
@@ -224,9 +224,9 @@ pub(super) mod tests {
     #[test]
     fn the_server_s_clock_need_not_be_ours() {
         let mut all = Steps::default();
-        all.hear(steps(vec![step("a", 0, None)]), at(1000));
-        assert_eq!(all.there(at(1015)), at(15));
-        all.hear(steps(vec![step("a", 0, Some(10)), step("a", 20, None)]), at(1020));
+        all.apply_update(steps(vec![step("a", 0, None)]), at(1000));
+        assert_eq!(all.server_time(at(1015)), at(15));
+        all.apply_update(steps(vec![step("a", 0, Some(10)), step("a", 20, None)]), at(1020));
         assert!((all.all[0].seconds(at(25)) - 1.5).abs() < 0.001);
     }
 }

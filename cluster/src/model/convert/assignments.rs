@@ -58,7 +58,7 @@ impl From<Assignment> for api::Assignment {
 }
 
 /// `None` of one that is empty: a newer release knows more kinds.
-fn assignment(given: api::Assignment) -> Option<Assignment> {
+fn assignment_from_proto(given: api::Assignment) -> Option<Assignment> {
     Some(match given.item? {
         Item::Task(task) => Assignment::Task(Arc::new((*task).into())),
         Item::Network(network) => Assignment::Network(Arc::new(network.into())),
@@ -72,13 +72,13 @@ impl From<Change> for api::AssignmentChange {
     fn from(given: Change) -> Self {
         match given {
             Change::Put(assignment) => Self { remove: false, assignment: Some(assignment.into()) },
-            Change::Remove(key) => Self { remove: true, assignment: Some(named(key)) },
+            Change::Remove(key) => Self { remove: true, assignment: Some(key_to_proto(key)) },
         }
     }
 }
 
 /// The key alone, as a removal says it.
-fn named(key: AssignmentKey) -> api::Assignment {
+fn key_to_proto(key: AssignmentKey) -> api::Assignment {
     let item = match key {
         AssignmentKey::Task(id) => Item::Task(Box::new(api::Task { id: id.into(), ..api::Task::default() })),
         AssignmentKey::Network(id) => {
@@ -118,7 +118,7 @@ impl From<Batch> for api::AssignmentsMessage {
 impl From<api::AssignmentsMessage> for Batch {
     fn from(given: api::AssignmentsMessage) -> Self {
         let change = |change: api::AssignmentChange| {
-            let assignment = assignment(change.assignment?)?;
+            let assignment = assignment_from_proto(change.assignment?)?;
             Some(if change.remove { Change::Remove(assignment.key()) } else { Change::Put(assignment) })
         };
         Self {

@@ -1,6 +1,6 @@
 //! Protobuf conversions of container log lines and log requests.
 
-use super::super::{LogAnswer, LogLine, LogOptions, LogOrder, LogStream, TaskId, TaskLine};
+use super::super::{BrokerRequest, LogBatch, LogLine, LogOptions, LogStream, TaskId, TaskLine};
 use crate::api;
 
 /// As a line of standard error is told from others.
@@ -53,10 +53,10 @@ impl From<&api::ServiceLogsRequest> for LogOptions {
     }
 }
 
-impl From<LogOrder> for api::SubscriptionMessage {
-    fn from(given: LogOrder) -> Self {
+impl From<BrokerRequest> for api::SubscriptionMessage {
+    fn from(given: BrokerRequest) -> Self {
         match given {
-            LogOrder::Read { id, task_ids, options } => Self {
+            BrokerRequest::Read { id, task_ids, options } => Self {
                 id,
                 task_ids: task_ids.into_iter().map(String::from).collect(),
                 follow: options.follow,
@@ -67,8 +67,8 @@ impl From<LogOrder> for api::SubscriptionMessage {
                 close: false,
                 tunnel: None,
             },
-            LogOrder::Close { id } => Self { id, close: true, ..Self::default() },
-            LogOrder::Tunnel { id, task_id, end } => {
+            BrokerRequest::Close { id } => Self { id, close: true, ..Self::default() },
+            BrokerRequest::Tunnel { id, task_id, end } => {
                 let tunnel = api::TunnelTarget { r#ref: task_id.into(), end: end.map(Into::into) };
                 Self { id, tunnel: Some(tunnel), ..Self::default() }
             }
@@ -76,7 +76,7 @@ impl From<LogOrder> for api::SubscriptionMessage {
     }
 }
 
-impl From<api::SubscriptionMessage> for LogOrder {
+impl From<api::SubscriptionMessage> for BrokerRequest {
     fn from(given: api::SubscriptionMessage) -> Self {
         if given.close {
             return Self::Close { id: given.id };
@@ -95,8 +95,8 @@ impl From<api::SubscriptionMessage> for LogOrder {
     }
 }
 
-impl From<LogAnswer> for api::PublishLogsMessage {
-    fn from(given: LogAnswer) -> Self {
+impl From<LogBatch> for api::PublishLogsMessage {
+    fn from(given: LogBatch) -> Self {
         Self {
             subscription_id: given.id,
             messages: given.lines.into_iter().map(Into::into).collect(),
@@ -106,7 +106,7 @@ impl From<LogAnswer> for api::PublishLogsMessage {
     }
 }
 
-impl From<api::PublishLogsMessage> for LogAnswer {
+impl From<api::PublishLogsMessage> for LogBatch {
     fn from(given: api::PublishLogsMessage) -> Self {
         Self {
             id: given.subscription_id,
@@ -124,8 +124,8 @@ mod tests {
     #[test]
     fn orders_and_answers_come_out_as_they_went_in() {
         let options = LogOptions { follow: true, tail: Some(3), since_ns: 4, stdout: true, stderr: false };
-        let read = |options| LogOrder::Read { id: "a".into(), task_ids: vec!["t".into()], options };
-        let tunnel = |end| LogOrder::Tunnel { id: "a".into(), task_id: "t".into(), end: Some(end) };
+        let read = |options| BrokerRequest::Read { id: "a".into(), task_ids: vec!["t".into()], options };
+        let tunnel = |end| BrokerRequest::Tunnel { id: "a".into(), task_id: "t".into(), end: Some(end) };
         let program = TunnelProgram {
             args: vec!["sh".into()],
             env: vec!["A=b".into()],
@@ -138,7 +138,7 @@ mod tests {
         let orders = [
             read(options.clone()),
             read(LogOptions { tail: None, ..options }),
-            LogOrder::Close { id: "a".into() },
+            BrokerRequest::Close { id: "a".into() },
             tunnel(TunnelEnd::Program(program)),
             tunnel(TunnelEnd::Attach { stdin: true }),
             tunnel(TunnelEnd::Port(80)),
@@ -147,7 +147,7 @@ mod tests {
             tunnel(TunnelEnd::Examination { repair: true }),
         ];
         for order in orders {
-            assert_eq!(LogOrder::from(api::SubscriptionMessage::from(order.clone())), order);
+            assert_eq!(BrokerRequest::from(api::SubscriptionMessage::from(order.clone())), order);
         }
         for stream in [LogStream::Stdout, LogStream::Stderr] {
             let line = TaskLine {
@@ -157,8 +157,8 @@ mod tests {
                 line: LogLine { timestamp_ns: 5, stream, data: b"hello\n".to_vec() },
             };
             for end in [None, Some(String::new()), Some("gone".to_owned())] {
-                let answer = LogAnswer { id: "a".into(), lines: vec![line.clone()], end };
-                assert_eq!(LogAnswer::from(api::PublishLogsMessage::from(answer.clone())), answer);
+                let answer = LogBatch { id: "a".into(), lines: vec![line.clone()], end };
+                assert_eq!(LogBatch::from(api::PublishLogsMessage::from(answer.clone())), answer);
             }
         }
     }

@@ -4,12 +4,12 @@ use super::super::{TunnelEnd, TunnelProgram};
 use crate::api::{self, tunnel_target::End};
 
 /// "" on the wire is none.
-fn named(text: String) -> Option<String> {
+fn non_empty(text: String) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }
 
 /// 0 on the wire is none; what no terminal can have is none either.
-fn size(rows: u32, columns: u32) -> Option<(u16, u16)> {
+fn terminal_size(rows: u32, columns: u32) -> Option<(u16, u16)> {
     let side = |length| u16::try_from(length).ok().filter(|length| *length > 0);
     Some((side(rows)?, side(columns)?))
 }
@@ -37,10 +37,10 @@ impl From<api::TunnelProgram> for TunnelProgram {
         Self {
             args: given.args,
             env: given.env,
-            user: named(given.user),
-            working_dir: named(given.working_dir),
+            user: non_empty(given.user),
+            working_dir: non_empty(given.working_dir),
             tty: given.tty,
-            terminal_size: size(given.rows, given.columns),
+            terminal_size: terminal_size(given.rows, given.columns),
             stdin: given.stdin,
             privileged: given.privileged,
             detached: given.detached,

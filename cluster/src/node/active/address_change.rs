@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
-use super::Active;
+use super::ActiveNode;
 use crate::api::moves_client::MovesClient;
 use crate::api::moves_server::{Moves, MovesServer};
 use crate::api::{ManagerPeer, TellAddressRequest, TellAddressResponse};
@@ -30,25 +30,25 @@ const PAUSE_MAX_MS: u64 = 30_000;
 /// So many nodes are called at the same time.
 const CALLS_MAX: usize = 32;
 
-impl Active {
+impl ActiveNode {
     /// The service that receives managers' new addresses.
-    pub(super) fn hear_of_moves(self: &Arc<Self>) -> Routes {
+    pub(super) fn address_change_routes(self: &Arc<Self>) -> Routes {
         Routes::new(MovesServer::from_arc(Arc::clone(self)))
     }
 
     /// If this manager's address has ever changed, sends it once to every disconnected node.
-    pub(super) async fn call_on_nodes(&self, stop: CancellationToken) {
+    pub(super) async fn announce_new_address(&self, stop: CancellationToken) {
         if self.state().has_moved {
-            stop.run_until_cancelled(self.keep_calling()).await;
+            stop.run_until_cancelled(self.run_address_announcements()).await;
         }
     }
 
-    async fn keep_calling(&self) {
+    async fn run_address_announcements(&self) {
         let (mut told, mut before, mut pause) = (BTreeSet::from([self.identity().node_id]), Vec::new(), PAUSE_MS);
         loop {
-            let missed = self.missed(&told);
+            let missed = self.disconnected_nodes(&told);
             pause = if !missed.is_empty() && missed == before { (pause * 2).min(PAUSE_MAX_MS) } else { PAUSE_MS };
-            let calls = stream::iter(missed.clone()).map(|(node, at)| self.call_on(node, at));
+            let calls = stream::iter(missed.clone()).map(|(node, at)| self.announce_address_to(node, at));
             told.extend(calls.buffer_unordered(CALLS_MAX).collect::<Vec<_>>().await.into_iter().flatten());
             before = missed;
             self.clock().sleep(self.config.timing.scale(pause)).await;
@@ -56,7 +56,7 @@ impl Active {
     }
 
     /// The nodes that have no session and were not `told`, and where they were last.
-    fn missed(&self, told: &BTreeSet<NodeId>) -> Vec<(NodeId, SocketAddr)> {
+    fn disconnected_nodes(&self, told: &BTreeSet<NodeId>) -> Vec<(NodeId, SocketAddr)> {
         let Some(view) = self.manager.borrow().as_ref().map(|manager| manager.raft().view()) else { return Vec::new() };
         let is_missed = |node: &Node| node.status.state != NodeState::Ready && !node.has_left();
         let nodes = view.nodes().values().filter(|node| is_missed(node) && !told.contains(&node.id));
@@ -66,14 +66,14 @@ impl Active {
     }
 
     /// Returns the node if it now knows the address.
-    async fn call_on(&self, node: NodeId, at: SocketAddr) -> Option<NodeId> {
+    async fn announce_address_to(&self, node: NodeId, at: SocketAddr) -> Option<NodeId> {
         let (timing, request) = (self.config.timing, TellAddressRequest { addr: self.state().advertise_addr.clone() });
         let call = async {
             let channel =
                 transport::channel_to_node(at, &node, &self.tls, timing).await.map_err(|error| chain(&error))?;
-            MovesClient::new(channel).tell_address(request).await.map_err(|status| transport::explain(&status))
+            MovesClient::new(channel).tell_address(request).await.map_err(|status| transport::describe_status(&status))
         };
-        match self.clock().limit(timing.connect(), call).await.unwrap_or_else(|late| Err(late.to_string())) {
+        match self.clock().timeout(timing.connect_timeout(), call).await.unwrap_or_else(|late| Err(late.to_string())) {
             Ok(_) => Some(node),
             Err(reason) => {
                 tracing::debug!(node.id = %node, addr = %at, reason, "cannot announce this manager's address to the node");
@@ -84,7 +84,7 @@ impl Active {
 }
 
 #[tonic::async_trait]
-impl Moves for Active {
+impl Moves for ActiveNode {
     async fn tell_address(
         &self,
         request: Request<TellAddressRequest>,
@@ -96,7 +96,7 @@ impl Moves for Active {
             tracing::info!(addr, "a manager has a new address");
             // The last message is followed again and again.
             self.session.send_modify(|last| last.iter_mut().for_each(|last| last.managers.clone_from(&managers)));
-            self.know_managers(managers).map_err(|error| Status::unavailable(chain(&error)))?;
+            self.update_managers(managers).map_err(|error| Status::unavailable(chain(&error)))?;
         }
         Ok(Response::new(TellAddressResponse {}))
     }

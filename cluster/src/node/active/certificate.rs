@@ -3,17 +3,17 @@
 
 use std::sync::Arc;
 
-use super::Active;
+use super::ActiveNode;
 use crate::api::SessionMessage;
-use crate::ca::{self, Application, NodeKey};
+use crate::ca::{self, JoinParams, NodeKey};
 use crate::error::chain;
 use crate::model::{NodeAuthority, NodeRole};
 use crate::node::NodeError;
 use crate::store::Store;
-use crate::transport::Lane;
+use crate::transport::ConnectionKind;
 
-impl Active {
-    pub(super) async fn keep_certificate(self: Arc<Self>) {
+impl ActiveNode {
+    pub(super) async fn run_certificate_renewal(self: Arc<Self>) {
         let mut credentials = self.tls.watch();
         // Asked for while no manager could answer.
         let mut at_once = false;
@@ -39,13 +39,13 @@ impl Active {
                 () = self.fresh_certificate.notified() => at_once = true,
                 () = self.clock().sleep_until(due) => {}
             }
-            let renewed = match self.heal().await {
+            let renewed = match self.self_issue_if_invalid().await {
                 Ok(true) => continue,
-                Ok(false) => self.renew().await,
+                Ok(false) => self.renew_certificate().await,
                 Err(error) => Err(error),
             };
             at_once &= renewed.is_err();
-            self.tell_standing();
+            self.publish_trust_status();
             if let Err(error) = renewed {
                 tracing::warn!(error = %chain(&error), "the certificate is not renewed yet");
                 // Cancel safe: both arms only wait.
@@ -58,15 +58,15 @@ impl Active {
     }
 
     /// Gets a new certificate with the role that the leader has noted, and takes it into use.
-    pub(super) async fn renew(&self) -> Result<(), NodeError> {
+    pub(super) async fn renew_certificate(&self) -> Result<(), NodeError> {
         let key = NodeKey::generate()?;
-        let channel = self.managers.channel(Lane::Calls).await?;
-        let (addr, timing) = (self.managers.in_use().unwrap_or_default(), self.config.timing);
-        let asked = ca::request_certificate(channel, &addr, &key, Application::default(), timing).await;
-        let issued = asked.inspect_err(|_| self.managers.failed())?;
+        let channel = self.managers.channel(ConnectionKind::Calls).await?;
+        let (addr, timing) = (self.managers.current_addr().unwrap_or_default(), self.config.timing);
+        let asked = ca::request_certificate(channel, &addr, &key, JoinParams::default(), timing).await;
+        let issued = asked.inspect_err(|_| self.managers.fail_over())?;
         let (root, clock) = (self.files.root_pem()?, &self.config.surroundings.clock);
         ca::check_issued(&root, &issued.chain_pem, key.key_pem.as_bytes(), &self.identity(), clock)?;
-        self.take_certificate(&key, &issued.chain_pem)?;
+        self.install_certificate(&key, &issued.chain_pem)?;
         tracing::info!(role = issued.role.as_str_name(), "renewed the certificate");
         Ok(())
     }
@@ -74,7 +74,7 @@ impl Active {
     /// Issues a new certificate locally if the current one is invalid and this node is a manager: it cannot call other
     /// managers, but has the root key in its state. Returns false if there was nothing to do. Other nodes with an
     /// expired certificate must rejoin, and authenticate with a token.
-    pub(super) async fn heal(&self) -> Result<bool, NodeError> {
+    pub(super) async fn self_issue_if_invalid(&self) -> Result<bool, NodeError> {
         let now = self.clock().now();
         if self.role() != NodeRole::Manager || ca::validity(&self.files.node_pem()?)?.contains(&now) {
             return Ok(false);
@@ -84,38 +84,39 @@ impl Active {
             Some(manager) => manager.raft().view(),
             None => Arc::new(self.view_on_disk()?),
         };
-        let (key, chain) = ca::issue_own(&view, &self.identity().node_id, &self.outside(), now).await?;
-        self.take_certificate(&key, &chain)?;
+        let (key, chain) =
+            ca::self_issue_certificate(&view, &self.identity().node_id, &self.external_ca_client(), now).await?;
+        self.install_certificate(&key, &chain)?;
         tracing::warn!("the certificate was not valid: this manager has signed a new one for itself");
         Ok(true)
     }
 
     /// Trusts the roots that the leader names, and gets a certificate of the one that signs now. The leader hears of it
     /// in the next session.
-    pub(super) async fn follow_authority(&self, message: &SessionMessage) -> Result<(), NodeError> {
+    pub(super) async fn apply_root_rotation(&self, message: &SessionMessage) -> Result<(), NodeError> {
         let roots = &message.root_ca_pem;
         let has_news = !roots.is_empty() && *roots != self.files.root_pem()?;
         if has_news {
             // This node's own certificate is the first that others would refuse.
             crate::transport::verify(roots, &self.files.node_pem()?, self.clock().now())?;
             self.files.save_root(roots)?;
-            self.use_files()?;
+            self.reload_credentials()?;
             tracing::info!("updated the trusted root certificates to those of the swarm");
         }
-        let signer = if has_news { self.standing().signer } else { self.authority.borrow().signer.clone() };
+        let signer = if has_news { self.read_trust_status().signer } else { self.authority.borrow().signer.clone() };
         let is_due = !message.signer.is_empty() && message.signer != signer;
         if is_due {
-            self.renew().await?;
+            self.renew_certificate().await?;
         }
         if has_news || is_due {
-            self.tell_standing();
+            self.publish_trust_status();
         }
         Ok(())
     }
 
     /// Publishes this node's signer and trusted roots to the leader, if they have changed.
-    pub(super) fn tell_standing(&self) {
-        let standing = self.standing();
+    pub(super) fn publish_trust_status(&self) {
+        let standing = self.read_trust_status();
         self.authority.send_if_modified(|told| {
             let is_news = *told != standing;
             *told = standing;
@@ -123,30 +124,30 @@ impl Active {
         });
     }
 
-    fn standing(&self) -> NodeAuthority {
-        let read = || Ok::<_, NodeError>(ca::standing(&self.files.root_pem()?, &self.files.node_pem()?)?);
+    fn read_trust_status(&self) -> NodeAuthority {
+        let read = || Ok::<_, NodeError>(ca::node_trust_status(&self.files.root_pem()?, &self.files.node_pem()?)?);
         read().unwrap_or_else(|error| {
             tracing::error!(error = chain(&error), "the node's certificates cannot be read");
             NodeAuthority::default()
         })
     }
 
-    fn take_certificate(&self, key: &NodeKey, chain_pem: &[u8]) -> Result<(), NodeError> {
+    fn install_certificate(&self, key: &NodeKey, chain_pem: &[u8]) -> Result<(), NodeError> {
         self.files.save_certificate(key, chain_pem)?;
-        self.use_files()
+        self.reload_credentials()
     }
 
-    fn use_files(&self) -> Result<(), NodeError> {
+    fn reload_credentials(&self) -> Result<(), NodeError> {
         self.tls.replace(self.files.credentials(&self.config.surroundings.clock)?);
         self.peers.forget_all();
         Ok(())
     }
 
-    pub(super) fn certificate_trouble(&self) -> Option<String> {
+    pub(super) fn certificate_error(&self) -> Option<String> {
         let now = self.clock().now();
         match self.files.node_pem().map_err(|error| chain(&error)) {
             Ok(pem) => match ca::validity(&pem) {
-                Ok(validity) => ca::trouble(&validity, now),
+                Ok(validity) => ca::validity_error(&validity, now),
                 Err(error) => Some(chain(&error)),
             },
             Err(error) => Some(error),

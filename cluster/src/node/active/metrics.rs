@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use prometheus_client::registry::Registry;
 
-use super::Active;
+use super::ActiveNode;
 use crate::api::LocalState;
 use crate::control::counts;
-use crate::metrics::{gauge, gauges};
+use crate::metrics::{register_gauge, register_gauges};
 use crate::store::{Store, View};
 
-impl Active {
+impl ActiveNode {
     /// Why the node is not fully operational; `None` if it is.
-    pub(in crate::node) fn hindrance(&self) -> Option<String> {
+    pub(in crate::node) fn health_error(&self) -> Option<String> {
         let info = self.info();
         if !info.error.is_empty() {
             return Some(info.error);
@@ -29,16 +29,16 @@ impl Active {
     }
 
     /// Registers the node's metrics.
-    pub(in crate::node) fn register(&self, registry: &mut Registry) {
+    pub(in crate::node) fn register_metrics(&self, registry: &mut Registry) {
         let Some(manager) = self.manager.borrow().clone() else { return };
         let raft = manager.raft();
         let leadership = raft.leadership().borrow().clone();
         let term = ("skep_raft_term", "Current Raft term, which increases with every election");
-        gauge(registry, term, leadership.term);
+        register_gauge(registry, term, leadership.term);
         let leader = ("skep_raft_leader", "Whether this manager leads");
-        gauge(registry, leader, u64::from(leadership.leading));
+        register_gauge(registry, leader, u64::from(leadership.leading));
         let log = ("skep_raft_log_bytes", "Size of the log that this manager keeps beside its last snapshot");
-        gauge(registry, log, raft.log_bytes() as u64);
+        register_gauge(registry, log, raft.log_bytes() as u64);
         // Only the leader reports these, so they can be summed over all agents.
         if leadership.leading {
             register_swarm(&raft.view(), registry);
@@ -47,10 +47,10 @@ impl Active {
 }
 
 fn register_swarm(view: &View, registry: &mut Registry) {
-    let tasks = view.tasks().values().map(|task| word(task.state().as_str_name(), "TASK_STATE_"));
-    gauges(registry, ("skep_tasks", "Tasks of the swarm"), "state", counted(tasks));
-    let nodes = view.nodes().values().map(|node| word(node.status.state.as_str_name(), "NODE_STATE_"));
-    gauges(registry, ("skep_nodes", "Nodes of the swarm"), "state", counted(nodes));
+    let tasks = view.tasks().values().map(|task| state_label(task.state().as_str_name(), "TASK_STATE_"));
+    register_gauges(registry, ("skep_tasks", "Tasks of the swarm"), "state", count_occurrences(tasks));
+    let nodes = view.nodes().values().map(|node| state_label(node.status.state.as_str_name(), "NODE_STATE_"));
+    register_gauges(registry, ("skep_nodes", "Nodes of the swarm"), "state", count_occurrences(nodes));
     let (mut running, mut desired) = (Vec::new(), Vec::new());
     for service in view.services().values().filter(|service| !service.pending_delete) {
         let counts = counts(view, service);
@@ -58,18 +58,18 @@ fn register_swarm(view: &View, registry: &mut Registry) {
         desired.push((service.name().to_owned(), counts.desired));
     }
     let name = "skep_service_tasks_running";
-    gauges(registry, (name, "Tasks of a service that run"), "service", running.into_iter());
+    register_gauges(registry, (name, "Tasks of a service that run"), "service", running.into_iter());
     let name = "skep_service_tasks_desired";
-    gauges(registry, (name, "Tasks of a service that should run"), "service", desired.into_iter());
+    register_gauges(registry, (name, "Tasks of a service that should run"), "service", desired.into_iter());
 }
 
 /// What a state is called, without what all of its kind begin with.
-fn word(name: &str, prefix: &str) -> String {
+fn state_label(name: &str, prefix: &str) -> String {
     name.trim_start_matches(prefix).to_ascii_lowercase()
 }
 
 /// How often there is each.
-fn counted(words: impl Iterator<Item = String>) -> impl Iterator<Item = (String, u64)> {
+fn count_occurrences(words: impl Iterator<Item = String>) -> impl Iterator<Item = (String, u64)> {
     let mut counts: BTreeMap<String, u64> = BTreeMap::new();
     words.for_each(|word| *counts.entry(word).or_default() += 1);
     counts.into_iter()

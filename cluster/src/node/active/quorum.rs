@@ -3,13 +3,13 @@
 use futures::future::join_all;
 use tonic::Code;
 
-use super::Active;
+use super::ActiveNode;
 use crate::api::raft_membership_client::RaftMembershipClient;
 use crate::api::{ManagerPeer, ManagerPosition, PositionRequest, PositionResponse};
 use crate::model::{Node, NodeRole};
 use crate::store::Store;
 
-impl Active {
+impl ActiveNode {
     /// Asks every manager where it stands, this one first. `None` if this node is a worker.
     pub(in crate::node) async fn quorum(&self) -> Option<Vec<ManagerPosition>> {
         if self.role() != NodeRole::Manager {
@@ -28,10 +28,10 @@ impl Active {
         let others = managers.into_iter().filter(|manager| manager.node_id != own.node_id);
         let asked = others.map(|manager| async move {
             let position = self.position_of(&manager.addr).await;
-            positioned(manager, position)
+            to_manager_position(manager, position)
         });
         let others = join_all(asked).await;
-        let mut all = vec![positioned(own, position)];
+        let mut all = vec![to_manager_position(own, position)];
         all.extend(others);
         if let Some(view) = raft.map(|raft| raft.view()) {
             for manager in &mut all {
@@ -49,15 +49,15 @@ impl Active {
                 Ok(answer) => Ok(answer.into_inner()),
                 // An older release without this call: it is reachable, but gives no position.
                 Err(status) if status.code() == Code::Unimplemented => Ok(PositionResponse::default()),
-                Err(status) => Err(crate::transport::explain(&status)),
+                Err(status) => Err(crate::transport::describe_status(&status)),
             }
         };
-        let answer = self.clock().limit(self.config.timing.connect(), asking).await;
+        let answer = self.clock().timeout(self.config.timing.connect_timeout(), asking).await;
         answer.unwrap_or_else(|_| Err("no answer in time".to_owned()))
     }
 }
 
-fn positioned(manager: ManagerPeer, position: Result<PositionResponse, String>) -> ManagerPosition {
+fn to_manager_position(manager: ManagerPeer, position: Result<PositionResponse, String>) -> ManagerPosition {
     let (silence, PositionResponse { leads, newest }) = match position {
         Ok(position) => (String::new(), position),
         Err(reason) => (reason, PositionResponse::default()),

@@ -4,20 +4,20 @@ use std::sync::{Arc, PoisonError};
 
 use skep_common::ErrorKind;
 
-use super::{Active, KnownManager, get, set};
+use super::{ActiveNode, KnownManager, get, set};
 use crate::api::{InitRequest, InitResponse, StoreTransaction};
 use crate::ca;
 use crate::error::chain;
 use crate::model::{Cluster, NodeAvailability, NodeRole};
-use crate::node::addresses::{self, Finding};
-use crate::node::setup::{Addresses, addresses_of, bind};
+use crate::node::addresses::{self, AddressChange};
+use crate::node::setup::{Addresses, bind, parse_addresses};
 use crate::node::{NodeError, bootstrap};
 use crate::store::{View, create, update};
 
 /// How often the machine is asked for its addresses, milliseconds before they are scaled.
-const LOOK_MS: u64 = 3000;
+const ADDRESS_POLL_MS: u64 = 3000;
 
-impl Active {
+impl ActiveNode {
     /// Creates a single-manager swarm from this manager's state, to recover from a lost quorum. It uses the addresses
     /// in `request`, or its previous ones where none are given.
     ///
@@ -32,25 +32,25 @@ impl Active {
         }
         // The caller sets them afterwards, when it is too late to refuse.
         bootstrap::check_settings(request)?;
-        let addresses = self.addresses_asked_for(request)?;
+        let addresses = self.requested_addresses(request)?;
         {
             // If this fails, the supervisor restarts the previous manager.
             let _replacing = self.replacing.lock().await;
             self.stop_manager().await;
             let listener = bind(&addresses.listen).await?;
-            let view = self.state_to_go_on_with(request)?;
+            let view = self.recovery_state(request)?;
             let (id, key) = (self.identity().node_id, self.files.disk_key());
-            let first = bootstrap::surviving(&view, &id, &addresses.advertise, self.clock().now_ns());
-            self.files.begin_anew(|path| bootstrap::save(path, &key, &first))?;
+            let first = bootstrap::recovery_transaction(&view, &id, &addresses.advertise, self.clock().now_ns());
+            self.files.reset_raft_log(|path| bootstrap::save(path, &key, &first))?;
             let alone = KnownManager { node_id: id.to_string(), addr: addresses.advertise.clone() };
-            self.take_addresses(addresses, |managers| *managers = vec![alone])?;
+            self.switch_addresses(addresses, |managers| *managers = vec![alone])?;
             self.start_manager(Some(listener)).await?;
         }
         self.wait_for_swarm().await
     }
 
     /// What this manager knows, with itself in it, and locked if that is asked for.
-    fn state_to_go_on_with(&self, request: &InitRequest) -> Result<View, NodeError> {
+    fn recovery_state(&self, request: &InitRequest) -> Result<View, NodeError> {
         // Without a quorum it is unknown which of the last entries were committed: all are kept.
         let mut view = self.view_on_disk()?;
         let Some(mut cluster) = view.cluster().map(|cluster| Cluster::clone(cluster)) else {
@@ -73,7 +73,7 @@ impl Active {
         Ok(view)
     }
 
-    fn addresses_asked_for(&self, request: &InitRequest) -> Result<Addresses, NodeError> {
+    fn requested_addresses(&self, request: &InitRequest) -> Result<Addresses, NodeError> {
         let state = self.state().clone();
         let or = |asked: &str, known: String| if asked.is_empty() { known } else { asked.to_owned() };
         let listen = or(&request.listen_addr, state.listen_addr);
@@ -82,18 +82,18 @@ impl Active {
             // That of the new address, if none is named.
             (_, asked) => asked.to_owned(),
         };
-        addresses_of(&listen, &or(&request.advertise_addr, state.advertise_addr), &data_path)
+        parse_addresses(&listen, &or(&request.advertise_addr, state.advertise_addr), &data_path)
     }
 
     /// Uses other addresses from now on: the worker tells the leader, and so does the manager when it is started.
-    fn take_addresses(
+    fn switch_addresses(
         &self,
         addresses: Addresses,
         change: impl FnOnce(&mut Vec<KnownManager>),
     ) -> Result<(), NodeError> {
         let state = {
             let mut state = self.state();
-            state.take_addresses(addresses);
+            state.set_addresses(addresses);
             change(&mut state.managers);
             state.clone()
         };
@@ -105,22 +105,22 @@ impl Active {
 
     /// Detects a change of the host's address and switches to the new one: until other nodes know it, they send to the
     /// old one.
-    pub(super) async fn follow_addresses(self: Arc<Self>) {
+    pub(super) async fn watch_addresses(self: Arc<Self>) {
         let mut suspected = None;
         loop {
             let state = self.state().clone();
-            let found = addresses::look(&state);
-            let trouble = found.trouble();
+            let found = addresses::detect_change(&state);
+            let trouble = found.error_message();
             if !trouble.is_empty() && trouble != get(&self.address_trouble) {
                 tracing::warn!(error = trouble, "the node waits for its address");
             }
             set(&self.address_trouble, trouble);
             let followed = match found {
-                Finding::Same | Finding::Lost(_) => {
+                AddressChange::Same | AddressChange::Lost(_) => {
                     suspected = None;
                     Ok(())
                 }
-                Finding::Seen(own, beside) => {
+                AddressChange::Seen(own, beside) => {
                     suspected = None;
                     self.state().own = own;
                     self.state().beside = beside;
@@ -128,8 +128,10 @@ impl Active {
                     self.files.save_state(&state)
                 }
                 // Confirmed by two polls, since an address that is being reconfigured disappears briefly.
-                Finding::Moved(addresses) if suspected.as_ref() == Some(&addresses) => self.move_to(addresses).await,
-                Finding::Moved(addresses) => {
+                AddressChange::Moved(addresses) if suspected.as_ref() == Some(&addresses) => {
+                    self.move_to(addresses).await
+                }
+                AddressChange::Moved(addresses) => {
                     suspected = Some(addresses);
                     Ok(())
                 }
@@ -140,7 +142,7 @@ impl Active {
             // Cancel safe: both arms only wait.
             tokio::select! {
                 () = self.stop.cancelled() => return,
-                () = self.clock().sleep(self.config.timing.scale(LOOK_MS)) => {}
+                () = self.clock().sleep(self.config.timing.scale(ADDRESS_POLL_MS)) => {}
             }
         }
     }
@@ -152,7 +154,7 @@ impl Active {
             "the machine has a new address"
         );
         let _replacing = self.replacing.lock().await;
-        self.take_addresses(addresses, |_| {})?;
+        self.switch_addresses(addresses, |_| {})?;
         let is_manager = self.manager.borrow().is_some();
         if is_manager {
             self.stop_manager().await;

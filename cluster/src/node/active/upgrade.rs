@@ -11,7 +11,7 @@ use futures::stream::{self, StreamExt};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::Active;
+use super::ActiveNode;
 use crate::api::upgrade_server::Upgrade;
 use crate::api::{
     BinaryChunk, BinaryStatus, GetBinaryRequest, InstallBinaryResponse, ManagerPeer, RestartAgentRequest,
@@ -24,7 +24,7 @@ use crate::store::Store;
 use crate::transport;
 use crate::transport::Caller;
 
-impl Active {
+impl ActiveNode {
     /// Connects this manager to the node port of the node with this id.
     ///
     /// # Errors
@@ -37,8 +37,9 @@ impl Active {
         let ip = ip.ok_or_else(|| Status::unavailable(format!("node {id} has not reported an address")))?;
         let (addr, timing) = (SocketAddr::new(ip, NODE_PORT), self.config.timing);
         let unreachable = |reason: String| Status::unavailable(format!("cannot connect to {addr}: {reason}"));
-        let connected =
-            self.clock().limit(timing.connect(), transport::channel_to_node(addr, &node.id, &self.tls, timing));
+        let connected = self
+            .clock()
+            .timeout(timing.connect_timeout(), transport::channel_to_node(addr, &node.id, &self.tls, timing));
         connected.await.map_err(|timeout| unreachable(timeout.to_string()))?.map_err(|error| unreachable(chain(&error)))
     }
 
@@ -52,7 +53,7 @@ impl Active {
 }
 
 #[tonic::async_trait]
-impl Upgrade for Active {
+impl Upgrade for ActiveNode {
     async fn get_binary(&self, request: Request<GetBinaryRequest>) -> Result<Response<BinaryStatus>, Status> {
         let status = self.upgrader_for(&request)?.status().await.map_err(failed)?;
         Ok(Response::new(BinaryStatus { is_connected: self.session.borrow().is_some(), ..status }))

@@ -23,7 +23,7 @@ use crate::api::{
     Annotations, ContainerSpec, CreateServiceRequest, GetServiceRequest, RemoveServiceRequest, ReplicatedService,
     ServiceSpec, TaskSpec, UpdateServiceRequest, service_spec,
 };
-use crate::env::{Chance, Clock, Seeded};
+use crate::env::{Chance, Clock, SeededRng};
 use crate::error::{UNTOUCHED_METADATA, kind_of};
 use crate::transport::Caller;
 
@@ -176,7 +176,7 @@ impl Service<http::Request<Body>> for Socket {
             tokio::select! {
                 biased;
                 () = running.power.cancelled() => Err(Status::cancelled("the manager has no power")),
-                answer = running.manager.answer(request, caller) => Ok(answer),
+                answer = running.manager.handle_request(request, caller) => Ok(answer),
             }
         })
     }
@@ -189,7 +189,7 @@ pub(super) struct Client {
     pub(super) managers: Vec<Caller>,
     pub(super) network: Network,
     pub(super) calls: Arc<Mutex<Calls>>,
-    pub(super) chance: Arc<Seeded>,
+    pub(super) chance: Arc<SeededRng>,
     pub(super) clock: Arc<dyn Clock>,
 }
 
@@ -265,7 +265,7 @@ impl Client {
         };
         let patience = if self.below(30) == 0 { self.below(100) } else { 20_000 };
         let client = ControlClient::new(Socket { running, caller: Caller { addr: None, ..caller } });
-        match self.clock.limit(Duration::from_millis(patience as u64), call(client)).await {
+        match self.clock.timeout(Duration::from_millis(patience as u64), call(client)).await {
             Ok(answer) => Ok(answer?.into_inner()),
             Err(_) => Err(Failure::Anything),
         }

@@ -11,7 +11,7 @@ use skep_common::files::FileError;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::env::{Chance, Clock, Seeded};
+use crate::env::{Chance, Clock, SeededRng};
 use crate::raft::{FileSystem, OpenFile};
 
 /// So many bytes are written wholly or not at all.
@@ -34,7 +34,7 @@ pub(crate) enum Ill {
 #[derive(Debug, Clone)]
 pub(crate) struct Disk {
     content: Arc<Mutex<Content>>,
-    chance: Arc<Seeded>,
+    chance: Arc<SeededRng>,
     clock: Arc<dyn Clock>,
 }
 
@@ -154,7 +154,7 @@ impl Content {
         number
     }
 
-    fn lose_power(&mut self, chance: &Seeded) {
+    fn lose_power(&mut self, chance: &SeededRng) {
         let kept = chance.number() % 4;
         let mut is_kept = || chance.number() % 3 < kept;
         for file in self.files.values_mut() {
@@ -182,7 +182,7 @@ fn name(names: &mut BTreeMap<PathBuf, u64>, changes: &[(PathBuf, Option<u64>)]) 
 
 impl Disk {
     /// An empty one.
-    pub(crate) fn new(chance: Arc<Seeded>, clock: Arc<dyn Clock>) -> Self {
+    pub(crate) fn new(chance: Arc<SeededRng>, clock: Arc<dyn Clock>) -> Self {
         Self { content: Arc::default(), chance, clock }
     }
 

@@ -17,7 +17,7 @@ impl Swarm {
     pub(super) async fn at_rest() -> Self {
         let swarm = Self::found_with(1, 0).await.unwrap();
         swarm.pass(10).await;
-        assert!(swarm.manager(0).manager.raft().leads());
+        assert!(swarm.manager(0).manager.raft().is_leader());
         swarm
     }
 
@@ -57,7 +57,7 @@ async fn who_alone_cannot_call_the_leader_says_so_in_time_and_deposes_nobody() {
     swarm.machines[1].lose_power();
     swarm.pass(20).await;
     let asked = join_all((0..8).map(|_| swarm.nodes(1)));
-    let answers = swarm.clock.limit(Duration::from_secs(15), asked).await.unwrap();
+    let answers = swarm.clock.timeout(Duration::from_secs(15), asked).await.unwrap();
     let words: Vec<String> = answers.into_iter().map(Result::unwrap_err).collect();
     assert!(words.iter().any(|words| words.contains("cannot connect to it at 10.0.0.1:2377. Open")), "{words:?}");
     assert_eq!(swarm.term(0), term);
@@ -85,11 +85,11 @@ async fn a_follower_that_cannot_be_called_is_named_and_knows_why_it_finds_no_new
 async fn a_leader_that_cannot_be_called_gives_way_once() {
     let swarm = Swarm::at_rest().await;
     swarm.close_port(0);
-    swarm.wait("another leads", |all| all[1..].iter().any(|one| one.manager.raft().leads())).await.unwrap();
+    swarm.wait("another leads", |all| all[1..].iter().any(|one| one.manager.raft().is_leader())).await.unwrap();
     swarm.pass(15).await;
-    let next = swarm.running().into_iter().find(|one| one.manager.raft().leads()).unwrap();
+    let next = swarm.running().into_iter().find(|one| one.manager.raft().is_leader()).unwrap();
     let former = swarm.manager(0).manager.raft().id();
-    assert!(next.manager.raft().has_called(former, Duration::from_secs(3)), "it is not taken for dead");
+    assert!(next.manager.raft().has_sent_pre_vote(former, Duration::from_secs(3)), "it is not taken for dead");
     let term = swarm.term(1);
     swarm.nodes(1).await.unwrap();
     swarm.pass(40).await;

@@ -14,9 +14,9 @@ use super::clients::value;
 use super::clock::VirtualClock;
 use super::disk::Disk;
 use super::network::{Network, Running};
-use crate::env::{Chance, Clock, Seeded, Surroundings};
+use crate::env::{AgentEnv, Chance, Clock, SeededRng};
 use crate::model::{Node, NodeRole};
-use crate::node::{self, Lone, NodeError};
+use crate::node::{self, NodeError, SimManager};
 use crate::raft::RaftError;
 use crate::store::{Store, View};
 use crate::transport::{Caller, Peers};
@@ -76,7 +76,7 @@ pub(super) struct Machine {
     pub(super) dir: PathBuf,
     pub(super) disk: Disk,
     pub(super) clock: VirtualClock,
-    pub(super) chance: Arc<Seeded>,
+    pub(super) chance: Arc<SeededRng>,
     pub(super) network: Network,
     pub(super) shared: Shared,
 }
@@ -162,15 +162,15 @@ impl Machine {
     async fn start(&self) -> Result<Running, NodeError> {
         let (power, tasks) = (CancellationToken::new(), TaskTracker::new());
         let (network, caller, own) = (self.network.clone(), self.caller.clone(), power.clone());
-        let machine = node::Machine {
+        let machine = node::SimManagerHost {
             dir: self.dir.clone(),
             disk: Arc::new(self.disk.mounted(power.clone(), tasks.clone())),
-            peers: Arc::new(Peers::over(move |to| network.channel(&caller, &own, to))),
+            peers: Arc::new(Peers::with_connector(move |to| network.channel(&caller, &own, to))),
             executor: Arc::new(crate::sim::Machine::new(self.caller.node_id.as_str())),
-            surroundings: Surroundings::simulated(Arc::new(self.clock.clone()), self.chance.clone()),
+            surroundings: AgentEnv::simulated(Arc::new(self.clock.clone()), self.chance.clone()),
             snapshot_interval: SNAPSHOT_INTERVAL,
         };
-        let running = Running { manager: Lone::start(machine).await?, power, tasks };
+        let running = Running { manager: SimManager::start(machine).await?, power, tasks };
         self.network.listen(&self.addr(), running.clone());
         Ok(running)
     }

@@ -43,7 +43,7 @@ impl Swarm {
                 .await
                 .ok()
         };
-        matches!(self.clock.limit(Duration::from_secs(2), update).await, Ok(Some(_)))
+        matches!(self.clock.timeout(Duration::from_secs(2), update).await, Ok(Some(_)))
     }
 
     /// Repeats [`Self::set_role`] until it is accepted: messages get lost, and a demotion waits until it costs no quorum.
@@ -68,7 +68,7 @@ impl Swarm {
     fn leader(&self) -> Option<(&Machine, Running)> {
         let running =
             self.machines.iter().filter_map(|machine| Some((machine, self.network.running(&machine.addr())?)));
-        running.into_iter().find(|(_, running)| running.manager.raft().leads())
+        running.into_iter().find(|(_, running)| running.manager.raft().is_leader())
     }
 }
 
@@ -97,7 +97,7 @@ mod tests {
             }
         };
         let runs = |machine: &Machine| swarm.network.running(&machine.addr());
-        let leads = |machine: &Machine| runs(machine).is_some_and(|running| running.manager.raft().leads());
+        let leads = |machine: &Machine| runs(machine).is_some_and(|running| running.manager.raft().is_leader());
         let pass = async |seconds| swarm.clock.sleep(Duration::from_secs(seconds)).await;
 
         isolate(c);
@@ -108,7 +108,7 @@ mod tests {
         swarm.wait("a is a worker", |_| runs(a).is_none() && (leads(b) || leads(d))).await.unwrap();
         for _ in 0..30 {
             if leads(b) {
-                runs(b).unwrap().manager.raft().hand_over().await.ok();
+                runs(b).unwrap().manager.raft().transfer_leadership().await.ok();
             }
             pass(2).await;
         }

@@ -21,9 +21,9 @@ use skep_common::duration::SECOND_NS;
 use tokio::task::JoinSet;
 
 use crate::api::{ClusterSpec, NodeRole};
-use crate::env::{Chance, Clock, Seeded, Surroundings};
+use crate::env::{AgentEnv, Chance, Clock, SeededRng};
 use crate::model::{Mode, NodeId};
-use crate::node::found;
+use crate::node::bootstrap_managers;
 use crate::store::{Store, View};
 use crate::transport::Caller;
 use clients::{Calls, Client};
@@ -91,7 +91,7 @@ struct Swarm {
     machines: Vec<Machine>,
     network: Network,
     shared: Shared,
-    chance: Arc<Seeded>,
+    chance: Arc<SeededRng>,
     clock: Arc<dyn Clock>,
     keepers: JoinSet<()>,
     /// Their files that are not raft's.
@@ -101,8 +101,8 @@ struct Swarm {
 impl Swarm {
     /// Starts three or five managers and `spares` more, and waits until all of them vote.
     async fn found_with(seed: u64, spares: u8) -> Result<Self, String> {
-        let chance = Arc::new(Seeded::new(seed));
-        let another = || Arc::new(Seeded::new(chance.number()));
+        let chance = Arc::new(SeededRng::new(seed));
+        let another = || Arc::new(SeededRng::new(chance.number()));
         let clock: Arc<dyn Clock> = Arc::new(VirtualClock::new());
         // In memory, if there is such a place: they are written durably.
         let files = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
@@ -134,13 +134,14 @@ impl Swarm {
             .collect();
         let dirs: Vec<_> = machines.iter().map(|machine| (machine.dir.clone(), machine.caller.clone())).collect();
         let spec = ClusterSpec { snapshot_interval: SNAPSHOT_INTERVAL, ..ClusterSpec::default() };
-        found(&dirs, spec, &Surroundings::simulated(clock.clone(), another())).map_err(|error| error.to_string())?;
+        bootstrap_managers(&dirs, spec, &AgentEnv::simulated(clock.clone(), another()))
+            .map_err(|error| error.to_string())?;
         let keepers = JoinSet::new();
         let mut swarm = Self { machines, network, shared, chance, clock, keepers, _files: files };
         for machine in &swarm.machines {
             swarm.keepers.spawn(machine.clone().keep());
             // The others would ask each other for a leader.
-            swarm.wait("one manager leads", |all| all.iter().any(|one| one.manager.raft().leads())).await?;
+            swarm.wait("one manager leads", |all| all.iter().any(|one| one.manager.raft().is_leader())).await?;
         }
         swarm.wait("all managers vote", |running| voters(running) == swarm.machines.len()).await?;
         Ok(swarm)
@@ -154,7 +155,7 @@ impl Swarm {
             managers: self.machines.iter().map(|machine| machine.caller.clone()).collect(),
             network: self.network.clone(),
             calls: calls.clone(),
-            chance: Arc::new(Seeded::new(self.chance.number())),
+            chance: Arc::new(SeededRng::new(self.chance.number())),
             clock: self.clock.clone(),
         };
         let mut clients = JoinSet::new();
@@ -218,7 +219,7 @@ impl Swarm {
     /// Some manager's machine; the leader's more often than others.
     fn victim(&self) -> &Machine {
         let leads = |machine: &&Machine| {
-            self.network.running(&machine.addr()).is_some_and(|running| running.manager.raft().leads())
+            self.network.running(&machine.addr()).is_some_and(|running| running.manager.raft().is_leader())
         };
         let some = &self.machines[self.below(self.machines.len())];
         if self.below(2) == 0 { self.machines.iter().find(leads).unwrap_or(some) } else { some }

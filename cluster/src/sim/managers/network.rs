@@ -20,8 +20,8 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response, request};
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use crate::env::{Chance, Clock, Seeded};
-use crate::node::Lone;
+use crate::env::{Chance, Clock, SeededRng};
+use crate::node::SimManager;
 use crate::timing::Timing;
 use crate::transport::{Caller, WireError};
 
@@ -31,7 +31,7 @@ const PIPE_BYTES: usize = 1 << 20;
 #[derive(Clone)]
 pub(super) struct Network {
     ways: Arc<Mutex<Ways>>,
-    chance: Arc<Seeded>,
+    chance: Arc<SeededRng>,
     clock: Arc<dyn Clock>,
 }
 
@@ -50,13 +50,13 @@ struct Ways {
 /// A manager that was started.
 #[derive(Clone)]
 pub(super) struct Running {
-    pub(super) manager: Lone,
+    pub(super) manager: SimManager,
     pub(super) power: CancellationToken,
     pub(super) tasks: TaskTracker,
 }
 
 impl Network {
-    pub(super) fn new(chance: Arc<Seeded>, clock: Arc<dyn Clock>) -> Self {
+    pub(super) fn new(chance: Arc<SeededRng>, clock: Arc<dyn Clock>) -> Self {
         Self { ways: Arc::default(), chance, clock }
     }
 
@@ -78,7 +78,7 @@ impl Network {
         let ways = self.ways();
         let is_cut = |from: &str, to: &str| ways.cut.contains(&(from.to_owned(), to.to_owned()));
         let reached = ways.running.iter().filter(|(other, _)| !is_cut(addr, other) && !is_cut(other, addr));
-        let leaders = reached.map(|(_, it)| it).filter(|it| !it.power.is_cancelled() && it.manager.raft().leads());
+        let leaders = reached.map(|(_, it)| it).filter(|it| !it.power.is_cancelled() && it.manager.raft().is_leader());
         leaders.max_by_key(|it| it.manager.raft().leadership().borrow().term).cloned()
     }
 
@@ -136,7 +136,7 @@ impl Way {
             std::future::pending::<()>().await;
         }
         if self.is_cut(false) || self.is_cut(true) {
-            self.network.clock.sleep(Timing::default().connect()).await;
+            self.network.clock.sleep(Timing::default().connect_timeout()).await;
             return Err(io::ErrorKind::TimedOut.into());
         }
         let Some(target) = self.network.running(&self.to) else {
@@ -173,7 +173,7 @@ impl Way {
         let is_late = chance.number() % 100 < if rough { 30 } else { 2 };
         self.pass(Duration::from_micros(chance.number() % if is_late { 800_000 } else { 3000 })).await;
         if is_lost || self.is_cut(back) {
-            self.pass(Timing::default().quiet() + Timing::default().sign_of_life()).await;
+            self.pass(Timing::default().keepalive_interval() + Timing::default().keepalive_timeout()).await;
             return Err(io::ErrorKind::ConnectionReset.into());
         }
         Ok(())
@@ -206,7 +206,7 @@ impl Way {
         target.tasks.clone().spawn(async move {
             let request = Request::from_parts(head, Body::new(Full::new(body)));
             let answering = async {
-                let (head, body) = target.manager.answer(request, from).await.into_parts();
+                let (head, body) = target.manager.handle_request(request, from).await.into_parts();
                 let body = body.collect().await.ok()?;
                 Some(Response::from_parts(head, Body::new(body)))
             };

@@ -4,12 +4,12 @@ use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use reqwest::{Method, Response, Url};
 use serde::Deserialize;
 
-use super::{Place, Transport};
+use super::{ScopedUrl, Transport};
 use crate::registry::RegistryError;
 use crate::registry::challenge::{self, Challenge};
-use crate::registry::outgoing::Outgoing;
-use crate::registry::redirect::check_place;
-use crate::registry::resolver::Reach;
+use crate::registry::outgoing::RequestBody;
+use crate::registry::redirect::check_target_url;
+use crate::registry::resolver::AddressScope;
 
 const TOKEN_BYTES_MAX: usize = 1 << 20;
 
@@ -42,23 +42,23 @@ impl Transport {
             // A concurrent request has renewed it.
             return Ok(true);
         }
-        let mut challenges = challenges_of(response);
+        let mut challenges = parse_challenges(response);
         if challenges.is_empty() && session.header.is_none() && !std::mem::replace(&mut session.has_pinged, true) {
             // Some registries hide private repositories from anonymous clients, and send their challenge only here.
-            let base = Place { url: self.url("")?, reach: Reach::Anywhere };
-            let ping = self.follow(&Method::GET, &base, &HeaderMap::new(), None, None).await.ok();
+            let base = ScopedUrl { url: self.url("")?, reach: AddressScope::Anywhere };
+            let ping = self.send_following_redirects(&Method::GET, &base, &HeaderMap::new(), None, None).await.ok();
             let ping = ping.filter(|ping| ping.url().origin() == base.url.origin());
-            challenges = ping.as_ref().map(challenges_of).unwrap_or_default();
+            challenges = ping.as_ref().map(parse_challenges).unwrap_or_default();
         }
         let bearer_challenge = challenges.iter().find(|challenge| matches!(challenge, Challenge::Bearer { .. }));
         let header = match (bearer_challenge, &self.credentials) {
             (Some(Challenge::Bearer { realm, service, scope }), _) => {
-                let reach = Reach::of_answer_from(response.remote_addr());
-                let server = Place { url: self.token_server(realm)?, reach };
-                bearer(&self.fetch_token(server, service.as_deref(), scope.as_deref()).await?)
+                let reach = AddressScope::for_response_from(response.remote_addr());
+                let server = ScopedUrl { url: self.validate_realm(realm)?, reach };
+                bearer_header(&self.fetch_token(server, service.as_deref(), scope.as_deref()).await?)
             }
             (_, Some(credentials)) if challenges.contains(&Challenge::Basic) && session.header.is_none() => {
-                sensitive(&format!("Basic {}", credentials.to_basic()))
+                sensitive_header(&format!("Basic {}", credentials.to_basic()))
             }
             _ => None,
         };
@@ -69,23 +69,23 @@ impl Transport {
     }
 
     /// Validates the realm of a challenge.
-    fn token_server(&self, realm: &str) -> Result<Url, RegistryError> {
+    fn validate_realm(&self, realm: &str) -> Result<Url, RegistryError> {
         let bad = |reason: String| RegistryError::Challenge { host: self.host(), reason };
         let url = Url::parse(realm).map_err(|_| bad(format!("its token server {realm:?} is not a valid URL")))?;
         if !matches!(url.scheme(), "https" | "http") {
             return Err(bad(format!("its token server {realm:?} is not an http or https URL")));
         }
-        if self.credentials.is_some() && url.scheme() == "http" && !self.is_plain() {
+        if self.credentials.is_some() && url.scheme() == "http" && !self.is_insecure() {
             return Err(bad(format!("its token server {realm:?} would be sent the password unencrypted")));
         }
-        check_place(&self.url("")?, &url)
+        check_target_url(&self.url("")?, &url)
             .map_err(|reason| bad(format!("its token server {realm:?} is refused: {reason}")))?;
         Ok(url)
     }
 
     async fn fetch_token(
         &self,
-        mut server: Place,
+        mut server: ScopedUrl,
         service: Option<&str>,
         scope: Option<&str>,
     ) -> Result<String, RegistryError> {
@@ -109,15 +109,15 @@ impl Transport {
         let account = user.map(|user| ("account", user.username.as_str()));
         let scopes = scopes.into_iter().map(|scope| ("scope", scope));
         server.url.query_pairs_mut().extend_pairs(service.into_iter().chain(scopes).chain(account));
-        let basic = user.and_then(|user| sensitive(&format!("Basic {}", user.to_basic())));
-        let response = self.follow(&Method::GET, &server, &HeaderMap::new(), basic, None).await?;
+        let basic = user.and_then(|user| sensitive_header(&format!("Basic {}", user.to_basic())));
+        let response = self.send_following_redirects(&Method::GET, &server, &HeaderMap::new(), basic, None).await?;
         self.read_token(&Method::GET, response).await
     }
 
     /// The form holds a secret, so only redirects within the token server are followed.
     async fn post_refresh_token(
         &self,
-        server: &Place,
+        server: &ScopedUrl,
         token: &str,
         service: Option<(&str, &str)>,
         scope: &str,
@@ -126,7 +126,7 @@ impl Transport {
         let scope = Some(("scope", scope)).filter(|_| !scope.is_empty());
         let mut form = server.url.clone();
         form.query_pairs_mut().clear().extend_pairs(fields.into_iter().chain(service).chain(scope));
-        let body = Outgoing::bytes(form.query().unwrap_or_default().to_owned());
+        let body = RequestBody::bytes(form.query().unwrap_or_default().to_owned());
         let mut place = server.clone();
         for _ in 0..=super::REDIRECTS_MAX {
             let request = self.client(&place).post(place.url.clone());
@@ -145,17 +145,17 @@ impl Transport {
     async fn read_token(&self, method: &Method, response: Response) -> Result<String, RegistryError> {
         let (status, url) = (response.status().as_u16(), response.url().clone());
         if matches!(status, 401 | 403) {
-            let refusal = self.refusal(method, &url, response).await;
+            let refusal = self.read_error_response(method, &url, response).await;
             let detail =
                 if refusal.detail.is_empty() { "incorrect username or password".into() } else { refusal.detail };
             return Err(RegistryError::Unauthorized { host: self.host(), detail });
         }
         if !(200..300).contains(&status) {
-            let mut refusal = self.refusal(method, &url, response).await;
+            let mut refusal = self.read_error_response(method, &url, response).await;
             refusal.request = format!("its token server's {}", refusal.request);
-            return Err(self.refused(refusal));
+            return Err(self.status_error(refusal));
         }
-        let body = self.body(response, "token", TOKEN_BYTES_MAX).await?;
+        let body = self.read_body(response, "token", TOKEN_BYTES_MAX).await?;
         let token: Option<Token> = serde_json::from_slice(&body).ok();
         let token = token.and_then(|token| token.token.filter(|token| !token.is_empty()).or(token.access_token));
         token.ok_or_else(|| RegistryError::Challenge {
@@ -165,16 +165,16 @@ impl Transport {
     }
 }
 
-fn challenges_of(response: &Response) -> Vec<Challenge> {
+fn parse_challenges(response: &Response) -> Vec<Challenge> {
     let values = response.headers().get_all(WWW_AUTHENTICATE).iter().filter(|_| response.status() == 401);
     challenge::parse(values.filter_map(|value| value.to_str().ok()))
 }
 
-pub(super) fn bearer(token: &str) -> Option<HeaderValue> {
-    sensitive(&format!("Bearer {token}"))
+pub(super) fn bearer_header(token: &str) -> Option<HeaderValue> {
+    sensitive_header(&format!("Bearer {token}"))
 }
 
-fn sensitive(value: &str) -> Option<HeaderValue> {
+fn sensitive_header(value: &str) -> Option<HeaderValue> {
     let mut header = HeaderValue::from_str(value).ok()?;
     header.set_sensitive(true);
     Some(header)

@@ -18,9 +18,9 @@ use nix::sys::socket::{self, sockopt};
 use socket2::{Domain, Socket, Type};
 
 use super::answer::{self, Outcome, Transport};
-use super::round_robin::Turns;
+use super::round_robin::RoundRobin;
 use super::stream::Stream;
-use super::upstream::{Silence, Upstream};
+use super::upstream::{Upstream, UpstreamHealth};
 use super::zones::Zones;
 use crate::kernel::netns;
 use crate::model::intent::DnsPorts;
@@ -39,7 +39,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const BURST: usize = 64;
 /// The UDP receive buffer in bytes as the kernel counts them: a few thousand queries. With the default it drops those
 /// beyond 300.
-const WAITING: usize = 2 << 20;
+const RECEIVE_BUFFER_BYTES: usize = 2 << 20;
 
 const TOKEN_UDP: u64 = 0;
 const TOKEN_LISTENER: u64 = 1;
@@ -81,8 +81,8 @@ pub struct Server {
     clients: HashMap<u64, Client>,
     forwards: HashMap<u64, Forward>,
     next_token: u64,
-    turns: Turns,
-    silence: Silence,
+    turns: RoundRobin,
+    silence: UpstreamHealth,
 }
 
 #[derive(Debug)]
@@ -93,7 +93,7 @@ struct Client {
 
 /// A query that has to be forwarded.
 #[derive(Debug)]
-struct Inquiry {
+struct PendingQuery {
     origin: Origin,
     /// As the client sent it.
     question: Vec<u8>,
@@ -108,12 +108,12 @@ struct Inquiry {
 
 #[derive(Debug)]
 struct Forward {
-    inquiry: Inquiry,
+    inquiry: PendingQuery,
     /// The message id of the upstream query.
     id: u16,
     /// The server being queried.
     server: SocketAddr,
-    socket: Asked,
+    socket: UpstreamSocket,
     deadline: Instant,
 }
 
@@ -138,12 +138,12 @@ impl Origin {
 
 /// The socket of a forwarded query, with the same transport that the client used.
 #[derive(Debug)]
-enum Asked {
+enum UpstreamSocket {
     Udp(UdpSocket),
     Tcp(Stream),
 }
 
-impl AsFd for Asked {
+impl AsFd for UpstreamSocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
         match self {
             Self::Udp(socket) => socket.as_fd(),
@@ -169,7 +169,7 @@ impl Server {
         udp.set_nonblocking(true).map_err(failed("make a socket non-blocking"))?;
         listener.set_nonblocking(true).map_err(failed("make a socket non-blocking"))?;
         // Without the privilege, the default size stays.
-        socket::setsockopt(&udp, sockopt::RcvBufForce, &WAITING).ok();
+        socket::setsockopt(&udp, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES).ok();
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)
             .map_err(io::Error::from)
             .map_err(failed("create an epoll instance"))?;
@@ -182,8 +182,8 @@ impl Server {
             clients: HashMap::new(),
             forwards: HashMap::new(),
             next_token: TOKEN_FIRST_FREE,
-            turns: Turns::default(),
-            silence: Silence::default(),
+            turns: RoundRobin::default(),
+            silence: UpstreamHealth::default(),
         };
         watch(&server.epoll, &server.udp, TOKEN_UDP, EpollFlags::EPOLLIN).map_err(failed("watch a socket"))?;
         watch(&server.epoll, &server.listener, TOKEN_LISTENER, EpollFlags::EPOLLIN)
@@ -218,7 +218,7 @@ impl Server {
         let count = self.epoll.wait(&mut events, EpollTimeout::ZERO).unwrap_or(0);
         for event in &events[..count] {
             match event.data() {
-                TOKEN_UDP => self.on_questions(now),
+                TOKEN_UDP => self.on_udp_readable(now),
                 TOKEN_LISTENER => self.on_connections(now),
                 token if self.clients.contains_key(&token) => self.on_client(token, event.events(), now),
                 token => self.on_forward(token, now),
@@ -227,22 +227,22 @@ impl Server {
         self.expire(now);
     }
 
-    fn on_questions(&mut self, now: Instant) {
+    fn on_udp_readable(&mut self, now: Instant) {
         let mut buffer = [0; 4096];
         for _ in 0..BURST {
             match self.udp.recv_from(&mut buffer) {
-                Ok((length, from)) => self.on_question(&buffer[..length], Origin::Udp(from), now),
+                Ok((length, from)) => self.on_query(&buffer[..length], Origin::Udp(from), now),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(_) => break,
             }
         }
     }
 
-    fn on_question(&mut self, question: &[u8], origin: Origin, now: Instant) {
+    fn on_query(&mut self, question: &[u8], origin: Origin, now: Instant) {
         // Containers that start together must not all begin with the same address of a service.
         let turn =
             self.turns.next(question, origin.transport(), || usize::try_from(random() >> 33).unwrap_or_default());
-        match answer::answer(question, &self.zones, turn, origin.transport()) {
+        match answer::handle_query(question, &self.zones, turn, origin.transport()) {
             Outcome::Reply(bytes) => self.reply(origin, &bytes),
             Outcome::Drop => {}
             Outcome::Forward(message, own) => self.forward(question, message, own, origin, now),
@@ -263,44 +263,49 @@ impl Server {
     }
 
     fn forward(&mut self, question: &[u8], message: Message, own: Option<Vec<u8>>, origin: Origin, now: Instant) {
-        let servers = self.silence.in_order(self.upstream.servers(), question, now);
+        let servers = self.silence.order_servers(self.upstream.servers(), question, now);
         if servers.is_empty() {
             // With forwarding disabled, unknown names do not exist. Otherwise the host may just have no name server
             // yet.
             let code = if self.upstream == Upstream::None { ResponseCode::NXDomain } else { ResponseCode::ServFail };
-            let answer = own.unwrap_or_else(|| answer::failure(&message, code, origin.transport()));
+            let answer = own.unwrap_or_else(|| answer::error_response(&message, code, origin.transport()));
             return self.reply(origin, &answer);
         }
         let mut servers: Vec<_> = std::iter::repeat_n(servers, ROUNDS).flatten().collect();
         servers.reverse();
-        self.ask_next(Inquiry { origin, question: question.to_vec(), message, servers, excuse: None, own }, now);
+        self.try_next_upstream(
+            PendingQuery { origin, question: question.to_vec(), message, servers, excuse: None, own },
+            now,
+        );
     }
 
-    fn ask_next(&mut self, inquiry: Inquiry, now: Instant) {
-        let Inquiry { origin, question, message, mut servers, excuse, own } = inquiry;
+    fn try_next_upstream(&mut self, inquiry: PendingQuery, now: Instant) {
+        let PendingQuery { origin, question, message, mut servers, excuse, own } = inquiry;
         if self.forwards.len() < FORWARDS_MAX {
             while let Some(server) = servers.pop() {
                 let id = random() as u16;
                 let asked = match self.upstream {
-                    Upstream::Servers(_) => netns::beside(&self.udp, || ask(server, &question, id, origin.transport())),
-                    _ => ask(server, &question, id, origin.transport()),
+                    Upstream::Servers(_) => netns::in_namespace_of_socket(&self.udp, || {
+                        send_upstream_query(server, &question, id, origin.transport())
+                    }),
+                    _ => send_upstream_query(server, &question, id, origin.transport()),
                 };
                 let Ok(socket) = asked else { continue };
                 let token = self.take_token();
                 let interest = match &socket {
-                    Asked::Udp(_) => EpollFlags::EPOLLIN,
-                    Asked::Tcp(_) => EpollFlags::EPOLLIN | EpollFlags::EPOLLOUT,
+                    UpstreamSocket::Udp(_) => EpollFlags::EPOLLIN,
+                    UpstreamSocket::Tcp(_) => EpollFlags::EPOLLIN | EpollFlags::EPOLLOUT,
                 };
                 if watch(&self.epoll, &socket, token, interest).is_err() {
                     continue;
                 }
                 let deadline = now + TRY_TIMEOUT;
-                let inquiry = Inquiry { origin, question, message, servers, excuse, own };
+                let inquiry = PendingQuery { origin, question, message, servers, excuse, own };
                 self.forwards.insert(token, Forward { inquiry, id, server, socket, deadline });
                 return;
             }
         }
-        let failure = || answer::failure(&message, ResponseCode::ServFail, origin.transport());
+        let failure = || answer::error_response(&message, ResponseCode::ServFail, origin.transport());
         self.reply(origin, &own.or(excuse).unwrap_or_else(failure));
     }
 
@@ -309,15 +314,15 @@ impl Server {
         match forward.receive(&self.epoll, token) {
             Ok(None) => {}
             Ok(Some(mut bytes)) => {
-                self.silence.heard(forward.server, &forward.inquiry.question);
+                self.silence.record_response(forward.server, &forward.inquiry.question);
                 bytes[..2].copy_from_slice(&forward.inquiry.message.metadata.id.to_be_bytes());
-                if answer::is_no_help(&bytes) {
+                if answer::is_server_failure(&bytes) {
                     let server = forward.server;
                     forward.inquiry.servers.retain(|other| *other != server);
                     forward.inquiry.excuse = Some(bytes);
                     return self.retry(token, now);
                 }
-                if answer::denies_name(&bytes)
+                if answer::is_nxdomain(&bytes)
                     && let Some(own) = forward.inquiry.own.take()
                 {
                     bytes = own;
@@ -325,7 +330,7 @@ impl Server {
                 let origin = forward.inquiry.origin;
                 self.forwards.remove(&token);
                 self.reply(origin, &bytes);
-                self.serve_again(origin, now);
+                self.resume_tcp_client(origin, now);
             }
             Err(_) => self.retry(token, now),
         }
@@ -334,13 +339,13 @@ impl Server {
     fn retry(&mut self, token: u64, now: Instant) {
         if let Some(forward) = self.forwards.remove(&token) {
             let origin = forward.inquiry.origin;
-            self.ask_next(forward.inquiry, now);
-            self.serve_again(origin, now);
+            self.try_next_upstream(forward.inquiry, now);
+            self.resume_tcp_client(origin, now);
         }
     }
 
     /// Resumes serving a TCP client after an upstream response.
-    fn serve_again(&mut self, origin: Origin, now: Instant) {
+    fn resume_tcp_client(&mut self, origin: Origin, now: Instant) {
         if let Origin::Tcp(token) = origin {
             self.serve(token, now);
         }
@@ -382,7 +387,7 @@ impl Server {
             }
             let Some(question) = client.stream.take_message() else { break };
             client.deadline = now + IDLE_TIMEOUT;
-            self.on_question(&question, Origin::Tcp(token), now);
+            self.on_query(&question, Origin::Tcp(token), now);
         }
         let Some(client) = self.clients.get(&token) else { return };
         let (stream, mut interest) = (&client.stream, EpollFlags::empty());
@@ -401,7 +406,7 @@ impl Server {
         self.clients.retain(|_, client| client.deadline > now);
         let mut late = Vec::new();
         for (token, forward) in self.forwards.iter().filter(|(_, forward)| forward.deadline <= now) {
-            self.silence.missed(forward.server, &forward.inquiry.question, now);
+            self.silence.record_timeout(forward.server, &forward.inquiry.question, now);
             late.push(*token);
         }
         for token in late {
@@ -419,7 +424,7 @@ impl Forward {
     /// The answer to this question, once it is there.
     fn receive(&mut self, epoll: &Epoll, token: u64) -> io::Result<Option<Vec<u8>>> {
         let messages = match &mut self.socket {
-            Asked::Udp(socket) => {
+            UpstreamSocket::Udp(socket) => {
                 let mut buffer = vec![0; usize::from(u16::MAX)];
                 match socket.recv(&mut buffer) {
                     Ok(length) => {
@@ -430,7 +435,7 @@ impl Forward {
                     Err(error) => return Err(error),
                 }
             }
-            Asked::Tcp(stream) => {
+            UpstreamSocket::Tcp(stream) => {
                 if let Some(error) = stream.socket().take_error()? {
                     return Err(error);
                 }
@@ -441,14 +446,14 @@ impl Forward {
                 stream.receive()?
             }
         };
-        Ok(messages.into_iter().find(|bytes| self.is_answer(bytes)))
+        Ok(messages.into_iter().find(|bytes| self.is_matching_response(bytes)))
     }
 
     /// Right id, a response, and to the question that was asked. The rest is for the client to understand.
-    fn is_answer(&self, bytes: &[u8]) -> bool {
+    fn is_matching_response(&self, bytes: &[u8]) -> bool {
         const RESPONSE_BIT: u8 = 0x80;
         let [high, low, flags, _, many, few, ..] = bytes else { return false };
-        let is_asked = || match (answer::question(bytes), answer::question(&self.inquiry.question)) {
+        let is_asked = || match (answer::raw_question(bytes), answer::raw_question(&self.inquiry.question)) {
             (Some(answered), Some(asked)) => answered.eq_ignore_ascii_case(asked),
             _ => false,
         };
@@ -457,7 +462,12 @@ impl Forward {
 }
 
 /// Sends the query from a fresh port with the given id.
-fn ask(server: SocketAddr, question: &[u8], id: u16, transport: Transport) -> io::Result<Asked> {
+fn send_upstream_query(
+    server: SocketAddr,
+    question: &[u8],
+    id: u16,
+    transport: Transport,
+) -> io::Result<UpstreamSocket> {
     let mut bytes = question.to_vec();
     bytes.get_mut(..2).ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(&id.to_be_bytes());
     match transport {
@@ -470,7 +480,7 @@ fn ask(server: SocketAddr, question: &[u8], id: u16, transport: Transport) -> io
             socket.set_nonblocking(true)?;
             socket.connect(server)?;
             socket.send(&bytes)?;
-            Ok(Asked::Udp(socket))
+            Ok(UpstreamSocket::Udp(socket))
         }
         Transport::Tcp => {
             let socket = Socket::new(Domain::for_address(server), Type::STREAM, None)?;
@@ -481,7 +491,7 @@ fn ask(server: SocketAddr, question: &[u8], id: u16, transport: Transport) -> io
             }
             let mut stream = Stream::new(TcpStream::from(socket));
             stream.queue(&bytes);
-            Ok(Asked::Tcp(stream))
+            Ok(UpstreamSocket::Tcp(stream))
         }
     }
 }

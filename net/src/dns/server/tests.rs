@@ -117,7 +117,7 @@ fn ten_thousand_questions_are_all_answered_however_many_come_at_once() {
     client.connect(address).unwrap();
     client.set_nonblocking(true).unwrap();
     // The answers may come all at once, too.
-    socket::setsockopt(&client, sockopt::RcvBufForce, &WAITING).ok();
+    socket::setsockopt(&client, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES).ok();
     let (question, mut buffer) = (question("web."), [0; 512]);
     // Less than the kernel holds back (netdev_max_backlog) while it has no time to pass them on.
     for burst in 0..20 {
@@ -167,7 +167,7 @@ fn a_client_that_takes_no_answers_is_not_answered_without_end() {
             Err(error) => panic!("{error}"),
         }
         server.run(now);
-        let held = server.clients.values().map(|client| client.stream.held()).max().unwrap_or_default();
+        let held = server.clients.values().map(|client| client.stream.buffered_bytes()).max().unwrap_or_default();
         assert!(held < (OUTGOING_MAX + 3 * 65_536), "{held} octets wait after {asked} octets of questions");
     }
     // It comes back to its senses, and has missed nothing.
@@ -188,7 +188,7 @@ fn a_client_that_takes_no_answers_is_not_answered_without_end() {
 
 /// The length of the answer to a question over TCP.
 fn ask_length(server: &Server, question: &[u8]) -> u16 {
-    match answer::answer(question, &server.zones, 0, Transport::Tcp) {
+    match answer::handle_query(question, &server.zones, 0, Transport::Tcp) {
         Outcome::Reply(bytes) => u16::try_from(bytes.len()).unwrap(),
         other => panic!("{other:?}"),
     }

@@ -58,7 +58,7 @@ const IP_VS_CONN_F_MASQ: u32 = 0;
 
 /// The number of the kernel's IPVS family; `None` when it has none. Asking loads its module where
 /// the kernel knows it by that name, as that of CentOS 8 does not.
-pub(crate) fn family(socket: &NetlinkSocket) -> io::Result<Option<u16>> {
+pub(crate) fn resolve_family_id(socket: &NetlinkSocket) -> io::Result<Option<u16>> {
     let mut request = Message::new(GENL_ID_CTRL, 0, &[CTRL_CMD_GETFAMILY, 2, 0, 0]);
     request.string(CTRL_ATTR_FAMILY_NAME, IPVS_NAME);
     match socket.query(request) {
@@ -94,7 +94,7 @@ fn parse_backend(payload: &[u8]) -> Option<(Ipv4Addr, u32)> {
 /// Makes a virtual service without backends, to which connections go round robin; that it exists is fine.
 pub(crate) fn add_service(socket: &NetlinkSocket, family: u16, mark: u32) -> io::Result<()> {
     let [scheduler, ..] = schedulers(Balance::RoundRobin);
-    tolerating(socket.request(service_message(family, IPVS_CMD_NEW_SERVICE, mark, scheduler)), nix::libc::EEXIST)
+    ignore_errno(socket.request(service_message(family, IPVS_CMD_NEW_SERVICE, mark, scheduler)), nix::libc::EEXIST)
 }
 
 const BALANCES: [Balance; 2] = [Balance::RoundRobin, Balance::LeastConnections];
@@ -120,7 +120,7 @@ pub(crate) fn set_balance(socket: &NetlinkSocket, family: u16, mark: u32, balanc
 }
 
 /// Lets idle TCP connections last as long as connection tracking does, not a quarter of an hour.
-pub(crate) fn keep_idle_connections(socket: &NetlinkSocket, family: u16) -> io::Result<()> {
+pub(crate) fn extend_tcp_idle_timeout(socket: &NetlinkSocket, family: u16) -> io::Result<()> {
     let mut request = command(family, IPVS_CMD_SET_CONFIG);
     request.u32(IPVS_CMD_ATTR_TIMEOUT_TCP, IDLE_SECONDS);
     socket.request(request)
@@ -130,7 +130,7 @@ pub(crate) fn keep_idle_connections(socket: &NetlinkSocket, family: u16) -> io::
 pub(crate) fn remove_service(socket: &NetlinkSocket, family: u16, mark: u32) -> io::Result<()> {
     let mut request = command(family, IPVS_CMD_DEL_SERVICE);
     put_service(&mut request, mark, None);
-    tolerating(socket.request(request), nix::libc::ESRCH)
+    ignore_errno(socket.request(request), nix::libc::ESRCH)
 }
 
 /// Sets a backend's weight, adding it if need be. With weight 0 it keeps its connections and gets
@@ -153,10 +153,10 @@ pub(crate) fn set_backend(
 /// Removes a backend; that it is gone is fine.
 pub(crate) fn remove_backend(socket: &NetlinkSocket, family: u16, mark: u32, backend: Ipv4Addr) -> io::Result<()> {
     let request = backend_message(family, IPVS_CMD_DEL_DEST, mark, backend, None);
-    tolerating(socket.request(request), nix::libc::ENOENT)
+    ignore_errno(socket.request(request), nix::libc::ENOENT)
 }
 
-fn tolerating(result: io::Result<()>, tolerated: i32) -> io::Result<()> {
+fn ignore_errno(result: io::Result<()>, tolerated: i32) -> io::Result<()> {
     match result {
         Err(failure) if errno(&failure) == Some(tolerated) => Ok(()),
         result => result,

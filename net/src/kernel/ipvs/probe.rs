@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use nix::sched::{CloneFlags, unshare};
 
-use super::{add_service, family, remove_service};
+use super::{add_service, remove_service, resolve_family_id};
 use crate::kernel::netlink::socket::errno;
 use crate::kernel::netlink::{NetlinkSocket, Protocol};
 use crate::kernel::sysctl;
@@ -13,24 +13,25 @@ use crate::kernel::sysctl;
 /// It is tried once in each process.
 pub(crate) fn is_usable() -> bool {
     static KNOWN: OnceLock<bool> = OnceLock::new();
-    *KNOWN
-        .get_or_init(|| try_out().inspect_err(|failure| tracing::warn!(%failure, "IPVS is not used")).unwrap_or(false))
+    *KNOWN.get_or_init(|| {
+        probe_ipvs().inspect_err(|failure| tracing::warn!(%failure, "IPVS is not used")).unwrap_or(false)
+    })
 }
 
-fn try_out() -> io::Result<bool> {
+fn probe_ipvs() -> io::Result<bool> {
     let socket = NetlinkSocket::open(Protocol::Generic)?;
     // Without that setting (CONFIG_IP_VS_NFCT), rules cannot SNAT IPVS traffic, and replies bypass the balancer.
-    let Some(family) = family(&socket)?.filter(|_| sysctl::read("net/ipv4/vs/conntrack").is_ok()) else {
+    let Some(family) = resolve_family_id(&socket)?.filter(|_| sysctl::read("net/ipv4/vs/conntrack").is_ok()) else {
         return Ok(false);
     };
-    let tried = std::thread::Builder::new().spawn(move || make_service(family))?.join();
+    let tried = std::thread::Builder::new().spawn(move || create_probe_service(family))?.join();
     // The round-robin scheduler is a separate module. Without permission to probe, as in rootless mode, assume that it
     // exists.
     Ok(!matches!(tried, Ok(Err(failure)) if errno(&failure) == Some(nix::libc::ENOENT)))
 }
 
 /// Leaves this thread in a namespace of its own.
-fn make_service(family: u16) -> io::Result<()> {
+fn create_probe_service(family: u16) -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWNET)?;
     let socket = NetlinkSocket::open(Protocol::Generic)?;
     add_service(&socket, family, 1)?;

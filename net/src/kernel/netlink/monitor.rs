@@ -10,7 +10,7 @@ use nix::errno::Errno;
 use nix::libc;
 use nix::sys::socket::{self, ControlMessageOwned, MsgFlags, sockopt};
 
-use super::socket::bound;
+use super::socket::open_bound_socket;
 use super::{Attributes, Message, NetlinkSocket, Protocol};
 use crate::kernel::sys;
 
@@ -20,38 +20,38 @@ const ROUTING: [u32; 8] = [1, 5, 7, 8, 9, 11, 19, 24];
 /// `NFNLGRP_NFTABLES`
 const RULES: [u32; 1] = [7];
 /// The receive buffer in bytes: about enough for starting four hundred containers.
-const ROOM: usize = 16 << 20;
+const RECEIVE_BUFFER_BYTES: usize = 16 << 20;
 
 /// Of linux/net_namespace.h.
 const NETNSA_NSID: u16 = 1;
 const NETNSA_FD: u16 = 3;
 /// The NSID of a namespace that has none; in a request it means "assign any".
-const NO_NUMBER: i32 = -1;
+const NSID_NOT_ASSIGNED: i32 = -1;
 
 /// A subscription to change notifications.
 #[derive(Debug)]
-pub(crate) struct Notices {
+pub(crate) struct NetlinkMonitor {
     routing: OwnedFd,
     rules: OwnedFd,
 }
 
 /// The namespaces that have changed, by NSID; `None` is the listening namespace.
 #[derive(Debug)]
-pub(crate) struct Stirred {
+pub(crate) struct ChangedNamespaces {
     /// A link, an address, a route or a rule for routing.
     pub(crate) routing: BTreeSet<Option<i32>>,
     /// Anything of nftables.
     pub(crate) rules: BTreeSet<Option<i32>>,
 }
 
-impl Notices {
+impl NetlinkMonitor {
     /// Listens in the namespace of the calling thread.
     pub(crate) fn open() -> io::Result<Self> {
         let listen = |protocol, groups: &[u32]| {
-            let socket = bound(protocol, groups.iter().map(|group| 1 << (group - 1)).sum())?;
-            sys::hear_all_namespaces(&socket)?;
+            let socket = open_bound_socket(protocol, groups.iter().map(|group| 1 << (group - 1)).sum())?;
+            sys::listen_all_namespaces(&socket)?;
             // With a smaller buffer more notifications are lost, but the loss is detected.
-            let _ = socket::setsockopt(&socket, sockopt::RcvBufForce, &ROOM);
+            let _ = socket::setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES);
             Ok::<_, io::Error>(socket)
         };
         Ok(Self { routing: listen(Protocol::Route, &ROUTING)?, rules: listen(Protocol::Netfilter, &RULES)? })
@@ -61,14 +61,14 @@ impl Notices {
     ///
     /// # Errors
     /// Notifications were lost, so any namespace may have changed.
-    pub(crate) fn take(&self) -> io::Result<Stirred> {
-        Ok(Stirred { routing: senders(&self.routing)?, rules: senders(&self.rules)? })
+    pub(crate) fn drain(&self) -> io::Result<ChangedNamespaces> {
+        Ok(ChangedNamespaces { routing: drain_nsids(&self.routing)?, rules: drain_nsids(&self.rules)? })
     }
 }
 
-fn senders(socket: &OwnedFd) -> io::Result<BTreeSet<Option<i32>>> {
+fn drain_nsids(socket: &OwnedFd) -> io::Result<BTreeSet<Option<i32>>> {
     /// More than the buffer holds: changes arrive as fast as they are read.
-    const MOST: usize = ROOM / 128;
+    const MESSAGES_MAX: usize = RECEIVE_BUFFER_BYTES / 128;
     let number = |control| match control {
         ControlMessageOwned::Unknown(told) if told.cmsg_header.cmsg_type == libc::NETLINK_LISTEN_ALL_NSID => {
             Some(i32::from_ne_bytes(told.data_bytes.try_into().ok()?))
@@ -76,7 +76,7 @@ fn senders(socket: &OwnedFd) -> io::Result<BTreeSet<Option<i32>>> {
         _ => None,
     };
     let (mut senders, mut control, mut head) = (BTreeSet::new(), nix::cmsg_space!(i32), [0; 1]);
-    for _ in 0..MOST {
+    for _ in 0..MESSAGES_MAX {
         let mut parts = [IoSliceMut::new(&mut head)];
         match socket::recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::MSG_DONTWAIT) {
             Err(Errno::EAGAIN) => return Ok(senders),
@@ -87,20 +87,20 @@ fn senders(socket: &OwnedFd) -> io::Result<BTreeSet<Option<i32>>> {
 }
 
 /// A namespace's NSID in the namespace of a routing socket, if it has one. NSIDs of destroyed namespaces are reused.
-pub(crate) fn number(socket: &NetlinkSocket, namespace: BorrowedFd<'_>) -> io::Result<Option<i32>> {
-    let answer = socket.query(about(libc::RTM_GETNSID, namespace))?;
+pub(crate) fn get_nsid(socket: &NetlinkSocket, namespace: BorrowedFd<'_>) -> io::Result<Option<i32>> {
+    let answer = socket.query(nsid_message(libc::RTM_GETNSID, namespace))?;
     let number = Attributes::after(&answer, 1).get(NETNSA_NSID).and_then(|number| number.payload.try_into().ok());
-    Ok(number.map(i32::from_ne_bytes).filter(|number| *number != NO_NUMBER))
+    Ok(number.map(i32::from_ne_bytes).filter(|number| *number != NSID_NOT_ASSIGNED))
 }
 
 /// Assigns an NSID to a namespace.
-pub(crate) fn give_number(socket: &NetlinkSocket, namespace: BorrowedFd<'_>) -> io::Result<()> {
-    let mut request = about(libc::RTM_NEWNSID, namespace);
-    request.u32(NETNSA_NSID, NO_NUMBER.cast_unsigned());
+pub(crate) fn assign_nsid(socket: &NetlinkSocket, namespace: BorrowedFd<'_>) -> io::Result<()> {
+    let mut request = nsid_message(libc::RTM_NEWNSID, namespace);
+    request.u32(NETNSA_NSID, NSID_NOT_ASSIGNED.cast_unsigned());
     socket.request(request)
 }
 
-fn about(kind: u16, namespace: BorrowedFd<'_>) -> Message {
+fn nsid_message(kind: u16, namespace: BorrowedFd<'_>) -> Message {
     let mut message = Message::new(kind, 0, &[0]);
     message.u32(NETNSA_FD, namespace.as_raw_fd().cast_unsigned());
     message

@@ -21,7 +21,7 @@ use crate::model::Family;
 const PRIORITY: u32 = 10;
 
 /// The mark, and the table: the IPv4 address's octets as they are in a packet, with which an IPv6 address ends.
-fn number(entry: IpAddr) -> u32 {
+fn mark_and_table_id(entry: IpAddr) -> u32 {
     let ipv4 = match entry {
         IpAddr::V4(entry) => entry,
         IpAddr::V6(entry) => Ipv4Addr::from_bits(entry.to_bits() as u32),
@@ -29,7 +29,7 @@ fn number(entry: IpAddr) -> u32 {
     u32::from_ne_bytes(ipv4.octets())
 }
 
-fn rule_of(family: Family) -> RuleMessage {
+fn empty_rule(family: Family) -> RuleMessage {
     let mut rule = RuleMessage::default();
     rule.header.family = address_family(family);
     rule
@@ -37,16 +37,18 @@ fn rule_of(family: Family) -> RuleMessage {
 
 /// The addresses, in one family, of the balancers that have a return route over a link.
 pub(crate) fn list(socket: &RouteSocket, family: Family, index: u32) -> io::Result<Vec<IpAddr>> {
-    let rule = |packet| if let Packet::NewRule(rule) = packet { marked(&rule) } else { None };
-    let marked: BTreeSet<u32> = socket.list(&Packet::GetRule(rule_of(family)), rule)?.into_iter().collect();
+    let rule = |packet| if let Packet::NewRule(rule) = packet { rule_mark(&rule) } else { None };
+    let marked: BTreeSet<u32> = socket.list(&Packet::GetRule(empty_rule(family)), rule)?.into_iter().collect();
     if marked.is_empty() {
         return Ok(Vec::new());
     }
-    all_routes(socket, family, |route| entry(&route, index).filter(|entry| marked.contains(&number(*entry))))
+    all_routes(socket, family, |route| {
+        return_route_gateway(&route, index).filter(|entry| marked.contains(&mark_and_table_id(*entry)))
+    })
 }
 
 /// The mark of a rule that selects the table of the same number.
-fn marked(rule: &RuleMessage) -> Option<u32> {
+fn rule_mark(rule: &RuleMessage) -> Option<u32> {
     let find = |of: fn(&RuleAttribute) -> Option<u32>| rule.attributes.iter().find_map(of);
     let mark = find(|attribute| match attribute {
         RuleAttribute::FwMark(mark) => Some(*mark),
@@ -60,7 +62,7 @@ fn marked(rule: &RuleMessage) -> Option<u32> {
 }
 
 /// The balancer's address, if this is a return route over the link.
-fn entry(route: &RouteMessage, index: u32) -> Option<IpAddr> {
+fn return_route_gateway(route: &RouteMessage, index: u32) -> Option<IpAddr> {
     let find = |of: fn(&RouteAttribute) -> Option<u32>| route.attributes.iter().find_map(of);
     let gateway = route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Gateway(RouteAddress::Inet(address)) => Some(IpAddr::from(*address)),
@@ -75,11 +77,11 @@ fn entry(route: &RouteMessage, index: u32) -> Option<IpAddr> {
         RouteAttribute::Oif(index) => Some(*index),
         _ => None,
     });
-    (table == Some(number(gateway)) && link == Some(index)).then_some(gateway)
+    (table == Some(mark_and_table_id(gateway)) && link == Some(index)).then_some(gateway)
 }
 
-fn route(index: u32, entry: IpAddr) -> RouteMessage {
-    let table = number(entry);
+fn route_message(index: u32, entry: IpAddr) -> RouteMessage {
+    let table = mark_and_table_id(entry);
     match entry {
         IpAddr::V4(entry) => {
             RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index).gateway(entry).table_id(table).build()
@@ -91,22 +93,22 @@ fn route(index: u32, entry: IpAddr) -> RouteMessage {
 }
 
 /// The rule that maps the mark to the table.
-fn rule(entry: IpAddr) -> RuleMessage {
-    let mut rule = rule_of(Family::of(entry));
+fn rule_message(entry: IpAddr) -> RuleMessage {
+    let mut rule = empty_rule(Family::from_address(entry));
     rule.header.action = RuleAction::ToTable;
     rule.attributes = vec![
         RuleAttribute::Priority(PRIORITY),
-        RuleAttribute::FwMark(number(entry)),
-        RuleAttribute::Table(number(entry)),
+        RuleAttribute::FwMark(mark_and_table_id(entry)),
+        RuleAttribute::Table(mark_and_table_id(entry)),
     ];
     rule
 }
 
 /// Adds the return route over a link to a balancer. The rule comes last, so that its table exists.
 pub(crate) fn add(socket: &RouteSocket, index: u32, entry: IpAddr) -> io::Result<()> {
-    socket.request(socket.handle.route().add(route(index, entry)).replace().execute())?;
+    socket.request(socket.handle.route().add(route_message(index, entry)).replace().execute())?;
     let mut request = socket.handle.rule().add();
-    *request.message_mut() = rule(entry);
+    *request.message_mut() = rule_message(entry);
     match socket.request(request.execute()) {
         // The rule outlives a link and its route.
         Err(failure) if failure.raw_os_error() == Some(nix::libc::EEXIST) => Ok(()),
@@ -116,6 +118,6 @@ pub(crate) fn add(socket: &RouteSocket, index: u32, entry: IpAddr) -> io::Result
 
 /// Removes it.
 pub(crate) fn remove(socket: &RouteSocket, index: u32, entry: IpAddr) -> io::Result<()> {
-    socket.request(socket.handle.rule().del(rule(entry)).execute())?;
-    socket.request(socket.handle.route().del(route(index, entry)).execute())
+    socket.request(socket.handle.rule().del(rule_message(entry)).execute())?;
+    socket.request(socket.handle.route().del(route_message(index, entry)).execute())
 }

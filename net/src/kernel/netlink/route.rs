@@ -36,7 +36,7 @@ use rtnetlink::{
 };
 use tokio::runtime::Runtime;
 
-use super::socket::{ANSWER, DUMP_ATTEMPTS};
+use super::socket::{DUMP_ATTEMPTS, RESPONSE_TIMEOUT};
 use super::wire::NLM_F_DUMP_INTR;
 use crate::model::Family;
 use crate::model::macvlan::Sharing;
@@ -47,7 +47,7 @@ const STATIC_FORWARDING: u16 = 0x40 | 0x80;
 /// The source ports of a tunnel, chosen by a hash of each flow (RFC 7348, 5): enough to spread flows over queues and
 /// paths. Both nodes track each port as a connection, so with the kernel's default 28,000 a few busy peers fill their
 /// conntrack tables. Disabling tracking would fail where a firewall admits only new connections.
-const TUNNEL_PORTS: Range<u16> = 49152..49280;
+const VXLAN_SOURCE_PORTS: Range<u16> = 49152..49280;
 
 /// A routing socket. It belongs for ever to the namespace it was opened in, and may be used from any thread
 /// that does not run an event loop itself.
@@ -76,18 +76,18 @@ impl RouteSocket {
     }
 
     /// How many messages were sent.
-    pub(crate) fn sent(&self) -> usize {
+    pub(crate) fn messages_sent(&self) -> usize {
         self.sent.get()
     }
 
     pub(super) fn request(&self, request: impl Future<Output = Result<(), rtnetlink::Error>>) -> io::Result<()> {
-        self.within(request)?.map_err(refusal)
+        self.await_response(request)?.map_err(to_io_error)
     }
 
     /// Awaits a response with a timeout. It may never come, as undecodable messages are dropped.
-    fn within<T>(&self, answer: impl Future<Output = T>) -> io::Result<T> {
+    fn await_response<T>(&self, answer: impl Future<Output = T>) -> io::Result<T> {
         self.sent.set(self.sent.get() + 1);
-        self.runtime.block_on(async { tokio::time::timeout(ANSWER, answer).await }).map_err(io::Error::from)
+        self.runtime.block_on(async { tokio::time::timeout(RESPONSE_TIMEOUT, answer).await }).map_err(io::Error::from)
     }
 
     /// Dumps all objects of the kind that `question` requests; `part` extracts each from its message.
@@ -95,9 +95,9 @@ impl RouteSocket {
         for _ in 0..DUMP_ATTEMPTS {
             let mut request = NetlinkMessage::from(question.clone());
             request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-            let answers = self.handle.clone().request(request).map_err(refusal)?;
+            let answers = self.handle.clone().request(request).map_err(to_io_error)?;
             let (mut found, mut changed) = (Vec::new(), false);
-            self.within(async {
+            self.await_response(async {
                 let mut answers = std::pin::pin!(answers);
                 while let Some(answer) = answers.next().await {
                     changed |= answer.header.flags & NLM_F_DUMP_INTR != 0;
@@ -118,7 +118,7 @@ impl RouteSocket {
 }
 
 /// The kernel's error number, where it gave one.
-fn refusal(error: rtnetlink::Error) -> io::Error {
+fn to_io_error(error: rtnetlink::Error) -> io::Error {
     match &error {
         rtnetlink::Error::NetlinkError(message) => io::Error::from_raw_os_error(-message.raw_code()),
         _ => io::Error::other(error.to_string()),
@@ -205,17 +205,17 @@ pub(crate) fn links(socket: &RouteSocket) -> io::Result<Vec<KernelLink>> {
 
 /// The link of this name.
 pub(crate) fn link(socket: &RouteSocket, name: &str) -> io::Result<Option<KernelLink>> {
-    only(socket, socket.handle.link().get().match_name(name))
+    get_one_link(socket, socket.handle.link().get().match_name(name))
 }
 
 /// The link of this number.
-pub(crate) fn link_at(socket: &RouteSocket, index: u32) -> io::Result<Option<KernelLink>> {
-    only(socket, socket.handle.link().get().match_index(index))
+pub(crate) fn link_by_index(socket: &RouteSocket, index: u32) -> io::Result<Option<KernelLink>> {
+    get_one_link(socket, socket.handle.link().get().match_index(index))
 }
 
-fn only(socket: &RouteSocket, question: LinkGetRequest) -> io::Result<Option<KernelLink>> {
+fn get_one_link(socket: &RouteSocket, question: LinkGetRequest) -> io::Result<Option<KernelLink>> {
     let mut answers = std::pin::pin!(question.execute());
-    match socket.within(answers.next())?.transpose().map_err(refusal) {
+    match socket.await_response(answers.next())?.transpose().map_err(to_io_error) {
         Ok(found) => Ok(found.and_then(parse_link)),
         Err(failure) if failure.raw_os_error() == Some(nix::libc::ENODEV) => Ok(None),
         Err(failure) => Err(failure),
@@ -320,21 +320,22 @@ pub(crate) fn add_link(
     new: &NewLink<'_>,
 ) -> io::Result<()> {
     let message = match new {
-        NewLink::Bridge => shaped(LinkBridge::new(name), mac, mtu).build(),
+        NewLink::Bridge => with_mac_and_mtu(LinkBridge::new(name), mac, mtu).build(),
         NewLink::Veth { peer, peer_mac, peer_namespace } => {
-            let peer = shaped(LinkUnspec::new_with_name(peer), *peer_mac, mtu).setns_by_fd(peer_namespace.as_raw_fd());
-            shaped(LinkVeth::new(name, ""), mac, mtu)
+            let peer = with_mac_and_mtu(LinkUnspec::new_with_name(peer), *peer_mac, mtu)
+                .setns_by_fd(peer_namespace.as_raw_fd());
+            with_mac_and_mtu(LinkVeth::new(name, ""), mac, mtu)
                 .set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build())))
                 .build()
         }
-        NewLink::Vlan { parent, id } => shaped(LinkVlan::new(name, *parent, *id), mac, mtu).build(),
+        NewLink::Vlan { parent, id } => with_mac_and_mtu(LinkVlan::new(name, *parent, *id), mac, mtu).build(),
         NewLink::Shared { parent, sharing, namespace } => {
             let macvlan = |mode| {
-                let link = shaped(LinkMacVlan::new(name, *parent, mode), mac, mtu);
+                let link = with_mac_and_mtu(LinkMacVlan::new(name, *parent, mode), mac, mtu);
                 link.setns_by_fd(namespace.as_raw_fd()).build()
             };
             let ipvlan = |mode| {
-                let link = shaped(LinkIpVlan::new(name, *parent, mode), mac, mtu);
+                let link = with_mac_and_mtu(LinkIpVlan::new(name, *parent, mode), mac, mtu);
                 link.setns_by_fd(namespace.as_raw_fd()).build()
             };
             match sharing {
@@ -348,9 +349,9 @@ pub(crate) fn add_link(
             }
         }
         NewLink::Vxlan { vni, port, local, checksums, namespace } => {
-            let link = shaped(LinkVxlan::new(name, *vni), mac, mtu)
+            let link = with_mac_and_mtu(LinkVxlan::new(name, *vni), mac, mtu)
                 .port(*port)
-                .port_range(TUNNEL_PORTS.start, TUNNEL_PORTS.end)
+                .port_range(VXLAN_SOURCE_PORTS.start, VXLAN_SOURCE_PORTS.end)
                 .learning(false)
                 .proxy(true)
                 .l2miss(true)
@@ -363,7 +364,11 @@ pub(crate) fn add_link(
     socket.request(socket.handle.link().add(message).execute())
 }
 
-fn shaped<T>(mut link: LinkMessageBuilder<T>, mac: Option<[u8; 6]>, mtu: Option<u32>) -> LinkMessageBuilder<T> {
+fn with_mac_and_mtu<T>(
+    mut link: LinkMessageBuilder<T>,
+    mac: Option<[u8; 6]>,
+    mtu: Option<u32>,
+) -> LinkMessageBuilder<T> {
     if let Some(mac) = mac {
         link = link.address(mac.to_vec());
     }
@@ -384,7 +389,7 @@ pub(crate) struct LinkChange {
 
 /// Changes a link.
 pub(crate) fn set_link(socket: &RouteSocket, index: u32, change: LinkChange) -> io::Result<()> {
-    let mut link = shaped(LinkUnspec::new_with_index(index), change.mac, change.mtu);
+    let mut link = with_mac_and_mtu(LinkUnspec::new_with_index(index), change.mac, change.mtu);
     link = match change.up {
         Some(true) => link.up(),
         Some(false) => link.down(),
@@ -415,7 +420,7 @@ pub(crate) fn set_port(socket: &RouteSocket, index: u32, isolated: bool, hairpin
 }
 
 /// Resets a bridge port to its defaults: forwarding, learning and flooding.
-pub(crate) fn open_port(socket: &RouteSocket, index: u32) -> io::Result<()> {
+pub(crate) fn unblock_bridge_port(socket: &RouteSocket, index: u32) -> io::Result<()> {
     let port = LinkBridgePort::new(index).learning(true).flood(true).bcast_flood(true).mcast_flood(true);
     match socket.request(socket.handle.link().set_port(port.state(BridgePortState::Forwarding).build()).execute()) {
         // The rest is set. The state is up to a spanning tree, or comes with the carrier.
@@ -438,7 +443,7 @@ pub(crate) fn addresses(socket: &RouteSocket, family: Family) -> io::Result<Vec<
 }
 
 /// A link's permanent addresses of global scope.
-pub(crate) fn lasting_addresses(socket: &RouteSocket, index: u32) -> io::Result<Vec<IpNet>> {
+pub(crate) fn permanent_addresses(socket: &RouteSocket, index: u32) -> io::Result<Vec<IpNet>> {
     let lasts = |header: &AddressHeader| {
         header.flags.contains(AddressHeaderFlags::Permanent) && header.scope == AddressScope::Universe
     };
@@ -492,7 +497,7 @@ pub(crate) fn add_address(socket: &RouteSocket, index: u32, address: IpNet) -> i
 /// Removes an address.
 pub(crate) fn remove_address(socket: &RouteSocket, index: u32, address: IpNet) -> io::Result<()> {
     let mut message = AddressMessage::default();
-    message.header.family = address_family(Family::of(address.addr()));
+    message.header.family = address_family(Family::from_address(address.addr()));
     message.header.prefix_len = address.prefix_len();
     message.header.index = index;
     message.attributes.push(AddressAttribute::Local(address.addr()));
@@ -604,16 +609,16 @@ pub(crate) fn add_subnet_route(socket: &RouteSocket, index: u32, address: Ipv4Ne
 
 /// The permanent neighbours of a link in one family: address and MAC address.
 pub(crate) fn neighbours(socket: &RouteSocket, family: Family, index: u32) -> io::Result<Vec<(IpAddr, [u8; 6])>> {
-    entries(socket, address_family(family), index)
+    permanent_entries(socket, address_family(family), index)
 }
 
 /// The permanent forwarding entries of a VXLAN link: MAC address and remote node.
-pub(crate) fn forwarding(socket: &RouteSocket, index: u32) -> io::Result<Vec<([u8; 6], Ipv4Addr)>> {
-    let entries = entries(socket, AddressFamily::Bridge, index)?.into_iter();
+pub(crate) fn vxlan_fdb_entries(socket: &RouteSocket, index: u32) -> io::Result<Vec<([u8; 6], Ipv4Addr)>> {
+    let entries = permanent_entries(socket, AddressFamily::Bridge, index)?.into_iter();
     Ok(entries.filter_map(|(node, mac)| if let IpAddr::V4(node) = node { Some((mac, node)) } else { None }).collect())
 }
 
-fn entries(socket: &RouteSocket, family: AddressFamily, link: u32) -> io::Result<Vec<(IpAddr, [u8; 6])>> {
+fn permanent_entries(socket: &RouteSocket, family: AddressFamily, link: u32) -> io::Result<Vec<(IpAddr, [u8; 6])>> {
     let parse = |packet| {
         let Packet::NewNeighbour(message) = packet else { return None };
         let permanent = u16::from(NeighbourState::Permanent);
@@ -651,7 +656,7 @@ pub(crate) fn change_neighbour(
     mac: [u8; 6],
 ) -> io::Result<()> {
     let header = NeighbourHeader {
-        family: address_family(Family::of(address)),
+        family: address_family(Family::from_address(address)),
         ifindex: index,
         state: NeighbourState::Permanent,
         flags: NeighbourFlags::empty(),
@@ -680,7 +685,7 @@ pub(crate) fn change_forwarding(
 
 /// A static or permanent entry of a bridge's forwarding database (FDB).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct FixedEntry {
+pub(crate) struct StaticFdbEntry {
     pub(crate) bridge: u32,
     /// Where it leads: a port, or the bridge itself.
     pub(crate) link: u32,
@@ -688,7 +693,7 @@ pub(crate) struct FixedEntry {
 }
 
 /// Those of all bridges of the namespace, once for all VLANs; the links' own addresses are among them.
-pub(crate) fn fixed_entries(socket: &RouteSocket) -> io::Result<BTreeSet<FixedEntry>> {
+pub(crate) fn static_fdb_entries(socket: &RouteSocket) -> io::Result<BTreeSet<StaticFdbEntry>> {
     let parse = |packet| {
         let Packet::NewNeighbour(message) = packet else { return None };
         let (mut bridge, mut mac) = (None, None);
@@ -700,7 +705,7 @@ pub(crate) fn fixed_entries(socket: &RouteSocket) -> io::Result<BTreeSet<FixedEn
             }
         }
         let is_fixed = u16::from(message.header.state) & STATIC_FORWARDING != 0;
-        is_fixed.then_some(FixedEntry { bridge: bridge?, link: message.header.ifindex, mac: mac? })
+        is_fixed.then_some(StaticFdbEntry { bridge: bridge?, link: message.header.ifindex, mac: mac? })
     };
     let mut question = NeighbourMessage::default();
     question.header.family = AddressFamily::Bridge;
@@ -708,16 +713,16 @@ pub(crate) fn fixed_entries(socket: &RouteSocket) -> io::Result<BTreeSet<FixedEn
 }
 
 /// Makes a bridge forget that a MAC address is behind one of its ports.
-pub(crate) fn unlearn(socket: &RouteSocket, port: u32, mac: [u8; 6]) -> io::Result<()> {
-    forget(socket, port, NeighbourFlags::Controller, mac)
+pub(crate) fn delete_port_fdb_entry(socket: &RouteSocket, port: u32, mac: [u8; 6]) -> io::Result<()> {
+    delete_fdb_entry(socket, port, NeighbourFlags::Controller, mac)
 }
 
 /// Makes a bridge forget that a MAC address is its own.
-pub(crate) fn disown(socket: &RouteSocket, bridge: u32, mac: [u8; 6]) -> io::Result<()> {
-    forget(socket, bridge, NeighbourFlags::Own, mac)
+pub(crate) fn delete_bridge_fdb_entry(socket: &RouteSocket, bridge: u32, mac: [u8; 6]) -> io::Result<()> {
+    delete_fdb_entry(socket, bridge, NeighbourFlags::Own, mac)
 }
 
-fn forget(socket: &RouteSocket, link: u32, whose: NeighbourFlags, mac: [u8; 6]) -> io::Result<()> {
+fn delete_fdb_entry(socket: &RouteSocket, link: u32, whose: NeighbourFlags, mac: [u8; 6]) -> io::Result<()> {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
     message.header.ifindex = link;

@@ -27,7 +27,7 @@ const NLM_F_ACK_TLVS: u16 = 0x200;
 pub(super) const DUMP_ATTEMPTS: usize = 8;
 /// The response timeout. The kernel responds immediately, and a caller that waits holds the lock that every container
 /// start needs.
-pub(super) const ANSWER: Duration = Duration::from_secs(10);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Which part of the kernel to talk to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,8 +57,12 @@ pub(crate) struct BatchError {
 impl NetlinkSocket {
     /// Opens a socket in the namespace of the calling thread.
     pub(crate) fn open(protocol: Protocol) -> io::Result<Self> {
-        let descriptor = bound(protocol, 0)?;
-        socket::setsockopt(&descriptor, sockopt::ReceiveTimeout, &TimeVal::seconds(ANSWER.as_secs().cast_signed()))?;
+        let descriptor = open_bound_socket(protocol, 0)?;
+        socket::setsockopt(
+            &descriptor,
+            sockopt::ReceiveTimeout,
+            &TimeVal::seconds(RESPONSE_TIMEOUT.as_secs().cast_signed()),
+        )?;
         // Kernels without it answer with a bare error number, which is enough.
         let _ = sys::enable_extended_acknowledgements(&descriptor);
         Ok(Self { descriptor, sequence: Cell::new(0) })
@@ -120,7 +124,7 @@ impl NetlinkSocket {
             let datagram = self.receive().map_err(whole)?;
             for received in wire::messages(&datagram).filter(|received| received.kind == NLMSG_ERROR) {
                 let Some(index) = received.sequence.checked_sub(first).map(|offset| offset as usize) else { continue };
-                let result = outcome(received.flags, received.payload);
+                let result = parse_ack(received.flags, received.payload);
                 match (index, result) {
                     (0, Err(source)) => return Err(whole(source)),
                     (0, Ok(())) => {}
@@ -143,8 +147,8 @@ impl NetlinkSocket {
             let datagram = self.receive()?;
             for received in wire::messages(&datagram).filter(|received| received.sequence == sequence) {
                 match received.kind {
-                    NLMSG_ERROR => return outcome(received.flags, received.payload),
-                    NLMSG_DONE => return done(received.payload),
+                    NLMSG_ERROR => return parse_ack(received.flags, received.payload),
+                    NLMSG_DONE => return parse_done(received.payload),
                     _ => each(received.flags, received.payload),
                 }
             }
@@ -152,7 +156,7 @@ impl NetlinkSocket {
     }
 
     /// How many messages were sent.
-    pub(crate) fn sent(&self) -> usize {
+    pub(crate) fn messages_sent(&self) -> usize {
         self.sequence.get() as usize
     }
 
@@ -164,23 +168,24 @@ impl NetlinkSocket {
 
     fn send(&self, datagram: &[u8]) -> io::Result<()> {
         let kernel = NetlinkAddr::new(0, 0);
-        let sent = retrying(|| socket::sendto(self.descriptor.as_raw_fd(), datagram, &kernel, MsgFlags::empty()))?;
+        let sent =
+            retry_on_eintr(|| socket::sendto(self.descriptor.as_raw_fd(), datagram, &kernel, MsgFlags::empty()))?;
         if sent == datagram.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
     }
 
     fn receive(&self) -> io::Result<Vec<u8>> {
         let descriptor = self.descriptor.as_raw_fd();
         let peek = MsgFlags::MSG_PEEK | MsgFlags::MSG_TRUNC;
-        let length = retrying(|| socket::recv(descriptor, &mut [0_u8; 0], peek))?;
+        let length = retry_on_eintr(|| socket::recv(descriptor, &mut [0_u8; 0], peek))?;
         let mut datagram = vec![0; length];
-        let received = retrying(|| socket::recv(descriptor, &mut datagram, MsgFlags::empty()))?;
+        let received = retry_on_eintr(|| socket::recv(descriptor, &mut datagram, MsgFlags::empty()))?;
         datagram.truncate(received);
         Ok(datagram)
     }
 }
 
 /// A socket in the calling thread's namespace, subscribed to the multicast groups whose bits are set.
-pub(super) fn bound(protocol: Protocol, groups: u32) -> io::Result<OwnedFd> {
+pub(super) fn open_bound_socket(protocol: Protocol, groups: u32) -> io::Result<OwnedFd> {
     let number = match protocol {
         Protocol::Route => nix::libc::NETLINK_ROUTE,
         Protocol::Netfilter => nix::libc::NETLINK_NETFILTER,
@@ -195,7 +200,7 @@ pub(super) fn bound(protocol: Protocol, groups: u32) -> io::Result<OwnedFd> {
     Ok(descriptor)
 }
 
-fn retrying(mut call: impl FnMut() -> nix::Result<usize>) -> io::Result<usize> {
+fn retry_on_eintr(mut call: impl FnMut() -> nix::Result<usize>) -> io::Result<usize> {
     loop {
         match call() {
             Err(Errno::EINTR) => {}
@@ -205,7 +210,7 @@ fn retrying(mut call: impl FnMut() -> nix::Result<usize>) -> io::Result<usize> {
     }
 }
 
-fn done(payload: &[u8]) -> io::Result<()> {
+fn parse_done(payload: &[u8]) -> io::Result<()> {
     match error_number(payload) {
         0 => Ok(()),
         number => Err(io::Error::from_raw_os_error(number)),
@@ -220,7 +225,7 @@ fn error_number(payload: &[u8]) -> i32 {
 }
 
 /// An acknowledgement: the error number, and the kernel's reason in words where it gives one.
-fn outcome(flags: u16, payload: &[u8]) -> io::Result<()> {
+fn parse_ack(flags: u16, payload: &[u8]) -> io::Result<()> {
     let number = error_number(payload);
     if number == 0 {
         return Ok(());
@@ -233,29 +238,29 @@ fn outcome(flags: u16, payload: &[u8]) -> io::Result<()> {
     let request = payload.get(4..8).and_then(|octets| octets.try_into().ok()).map_or(0, u32::from_ne_bytes) as usize;
     let repeated = if flags & NLM_F_CAPPED == 0 { request } else { wire::HEADER_LENGTH };
     match Attributes::after(payload, 4 + repeated).get(NLMSGERR_ATTR_MSG) {
-        Some(reason) => Err(io::Error::new(plain.kind(), Refusal { number, reason: reason.string() })),
+        Some(reason) => Err(io::Error::new(plain.kind(), ExtendedAckError { number, reason: reason.string() })),
         None => Err(plain),
     }
 }
 
 /// A refusal with the kernel's reason.
 #[derive(Debug)]
-pub(crate) struct Refusal {
+pub(crate) struct ExtendedAckError {
     number: i32,
     reason: String,
 }
 
-impl std::fmt::Display for Refusal {
+impl std::fmt::Display for ExtendedAckError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}: {}", io::Error::from_raw_os_error(self.number), self.reason)
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for ExtendedAckError {}
 
 /// The error number of a refusal, with or without a reason.
 pub(crate) fn errno(failure: &io::Error) -> Option<i32> {
-    let inner = failure.get_ref().and_then(|inner| inner.downcast_ref::<Refusal>());
+    let inner = failure.get_ref().and_then(|inner| inner.downcast_ref::<ExtendedAckError>());
     inner.map(|refusal| refusal.number).or_else(|| failure.raw_os_error())
 }
 
@@ -278,7 +283,7 @@ mod tests {
         const NLMSG_NOOP: u16 = 1;
         let own = NetlinkSocket::open(Protocol::Route).unwrap();
         let patience = socket::getsockopt(&own.descriptor, sockopt::ReceiveTimeout).unwrap();
-        assert_eq!(patience.num_seconds().unsigned_abs(), ANSWER.as_secs());
+        assert_eq!(patience.num_seconds().unsigned_abs(), RESPONSE_TIMEOUT.as_secs());
         socket::setsockopt(&own.descriptor, sockopt::ReceiveTimeout, &TimeVal::milliseconds(10)).unwrap();
         assert_eq!(own.dump(Message::new(NLMSG_NOOP, 0, &[])).unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
@@ -303,7 +308,7 @@ mod tests {
 
     #[test]
     fn a_refusal_has_its_number_and_its_reason() {
-        let failure = outcome(NLM_F_ACK_TLVS | NLM_F_CAPPED, &refusal("in use")).unwrap_err();
+        let failure = parse_ack(NLM_F_ACK_TLVS | NLM_F_CAPPED, &refusal("in use")).unwrap_err();
         assert_eq!(errno(&failure), Some(nix::libc::EBUSY));
         assert!(failure.to_string().ends_with(": in use"), "{failure}");
     }
@@ -312,9 +317,9 @@ mod tests {
     fn hostile_refusals_are_refusals_or_none() {
         skep_test_support::fuzz_bytes::each(&[refusal("in use"), vec![0; 4]], |payload| {
             for flags in [0, NLM_F_ACK_TLVS, NLM_F_ACK_TLVS | NLM_F_CAPPED] {
-                assert_eq!(outcome(flags, payload).is_err(), error_number(payload) != 0);
+                assert_eq!(parse_ack(flags, payload).is_err(), error_number(payload) != 0);
             }
-            assert_eq!(done(payload).is_err(), error_number(payload) != 0);
+            assert_eq!(parse_done(payload).is_err(), error_number(payload) != 0);
         });
     }
 }

@@ -37,7 +37,7 @@ impl Message {
     }
 
     /// Sets the address family, the first byte of the family header.
-    pub(crate) fn about(mut self, address_family: u8) -> Self {
+    pub(crate) fn with_address_family(mut self, address_family: u8) -> Self {
         if let Some(octet) = self.octets.get_mut(HEADER_LENGTH) {
             *octet = address_family;
         }

@@ -14,10 +14,11 @@ use crate::model::ruleset::{Chain, Map, Ruleset, Value};
 
 /// Replaces `old` with `new` in the table with this digest; both may be excerpts of it. False if the whole table must
 /// be replaced: the kernel rejected the change, or a difference cannot be applied incrementally.
-pub(crate) fn change(socket: &NetlinkSocket, digest: u64, old: &Ruleset, new: &Ruleset) -> bool {
-    let Some(messages) = messages(digest, old, new) else { return false };
-    let (begin, end) = encode::brackets();
-    let messages = messages.into_iter().map(|message| message.about(encode::number(new.layer))).collect();
+pub(crate) fn apply_incremental(socket: &NetlinkSocket, digest: u64, old: &Ruleset, new: &Ruleset) -> bool {
+    let Some(messages) = delta_messages(digest, old, new) else { return false };
+    let (begin, end) = encode::batch_delimiters();
+    let messages =
+        messages.into_iter().map(|message| message.with_address_family(encode::nfproto(new.layer))).collect();
     match socket.batch(begin, messages, end) {
         Ok(()) => true,
         Err(failure) => {
@@ -43,20 +44,20 @@ impl<'a> Maps<'a> {
     }
 
     /// Those that belong to the rules of a chain.
-    fn own(&self, chain: &'a Chain) -> Vec<(u32, &'a Map)> {
-        let used = chain.rules.iter().flatten().filter_map(|expression| expression.looked_up());
+    fn anonymous_maps_of(&self, chain: &'a Chain) -> Vec<(u32, &'a Map)> {
+        let used = chain.rules.iter().flatten().filter_map(|expression| expression.lookup_set_name());
         used.filter_map(|name| self.anonymous.get(name).copied()).collect()
     }
 }
 
 /// The messages, in an order in which nothing is used that is not there; `None` where something is of another kind now.
-fn messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Message>> {
+fn delta_messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Message>> {
     let (old_chains, new_chains) = (by_name(&old.chains), by_name(&new.chains));
     let (old_maps, new_maps) = (Maps::new(old), Maps::new(new));
     let (old_digest, new_digest) = (digest_chain(digest), digest_chain(new.digest_within(digest, old)));
-    let (old_time_outs, new_time_outs) = (old.time_outs(), new.time_outs());
+    let (old_time_outs, new_time_outs) = (old.idle_timeouts(), new.idle_timeouts());
     let come = new_time_outs.difference(&old_time_outs);
-    let mut messages: Vec<Message> = come.map(|time_out| encode::add_time_out(TABLE, new.layer, *time_out)).collect();
+    let mut messages: Vec<Message> = come.map(|time_out| encode::add_timeout(TABLE, new.layer, *time_out)).collect();
     // Any removal makes closing the socket wait for the kernel, so starting containers only add elements.
     if old_digest != new_digest {
         messages.push(encode::add_chain(TABLE, &new_digest));
@@ -70,10 +71,10 @@ fn messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Message>> {
     }
     // Jump targets come first.
     for chain in &new.chains {
-        let own = new_maps.own(chain);
+        let own = new_maps.anonymous_maps_of(chain);
         messages.push(match old_chains.get(chain.name.as_str()) {
             Some(known) if known.base != chain.base => return None,
-            Some(known) if known.rules == chain.rules && is_same(&old_maps.own(known), &own) => continue,
+            Some(known) if known.rules == chain.rules && is_same(&old_maps.anonymous_maps_of(known), &own) => continue,
             Some(_) => encode::flush_chain(TABLE, &chain.name),
             None => encode::add_chain(TABLE, chain),
         });
@@ -85,9 +86,10 @@ fn messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Message>> {
     }
     for (name, (id, map)) in &new_maps.named {
         let before = old_maps.named.get(name).map(|(_, map)| map.elements.as_slice()).unwrap_or_default();
-        let gone = missing(before, &map.elements).into_iter().map(|(key, _)| key).collect();
+        let gone = elements_not_in(before, &map.elements).into_iter().map(|(key, _)| key).collect();
         messages.extend(encode::remove_elements(TABLE, map, *id, gone));
-        let come = Map { elements: missing(&map.elements, before), ..Map::new(map.name.as_str(), &map.key, map.data) };
+        let come =
+            Map { elements: elements_not_in(&map.elements, before), ..Map::new(map.name.as_str(), &map.key, map.data) };
         messages.extend(encode::add_elements(TABLE, &come, *id));
     }
     let gone: Vec<&str> = old_chains.keys().filter(|name| !new_chains.contains_key(*name)).copied().collect();
@@ -96,7 +98,7 @@ fn messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Message>> {
     let gone = old_maps.named.keys().filter(|name| !new_maps.named.contains_key(*name));
     messages.extend(gone.map(|name| encode::remove_map(TABLE, name)));
     let gone = old_time_outs.difference(&new_time_outs);
-    messages.extend(gone.map(|time_out| encode::remove_time_out(TABLE, *time_out)));
+    messages.extend(gone.map(|time_out| encode::remove_timeout(TABLE, *time_out)));
     if old_digest != new_digest {
         messages.push(encode::remove_chain(TABLE, &old_digest.name));
     }
@@ -112,7 +114,7 @@ fn is_same(old: &[(u32, &Map)], new: &[(u32, &Map)]) -> bool {
 }
 
 /// What is in the first and not in the second.
-fn missing(first: &[(Vec<u8>, Value)], second: &[(Vec<u8>, Value)]) -> Vec<(Vec<u8>, Value)> {
+fn elements_not_in(first: &[(Vec<u8>, Value)], second: &[(Vec<u8>, Value)]) -> Vec<(Vec<u8>, Value)> {
     let known: BTreeSet<&(Vec<u8>, Value)> = second.iter().collect();
     first.iter().filter(|element| !known.contains(element)).cloned().collect()
 }
@@ -135,7 +137,7 @@ mod tests {
                 balancer(services, |service| backends(service, 10)),
                 balancer(services, |service| backends(service, if service == 5 { 9 } else { 10 })),
             );
-            messages(old.digest(), &old, &new).unwrap().len()
+            delta_messages(old.digest(), &old, &new).unwrap().len()
         };
         assert_eq!(count(10), count(1000));
         assert!(count(10) < 10, "{}", count(10));

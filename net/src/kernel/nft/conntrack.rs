@@ -68,14 +68,14 @@ impl Connection {
     }
 
     /// Whether the destination address was translated.
-    pub(crate) fn is_led_on(&self) -> bool {
+    pub(crate) fn is_dnat(&self) -> bool {
         self.destination != self.answered_by
     }
 }
 
 /// Deletes the entries for which `is_stale` holds, and returns their number. If all of them have the reply source
 /// `answered_by`, the kernel filters the dump (since Linux 5.8), which is much faster.
-pub(crate) fn forget(
+pub(crate) fn delete_stale(
     socket: &NetlinkSocket,
     answered_by: Option<Ipv4Addr>,
     is_stale: impl Fn(&Connection) -> bool,
@@ -86,12 +86,15 @@ pub(crate) fn forget(
     }
     let mut stale = Vec::new();
     // A busy machine tracks half a million of them.
-    socket.scan(answered_by.map_or_else(|| message(IPCTNL_MSG_CT_GET, AF_UNSPEC), only), |payload| {
-        let attributes = Attributes::after(payload, HEADER);
-        if !has_ended(attributes) && parse(attributes).is_some_and(|it| is_stale(&it)) {
-            stale.push(payload.to_vec());
-        }
-    })?;
+    socket.scan(
+        answered_by.map_or_else(|| message(IPCTNL_MSG_CT_GET, AF_UNSPEC), dump_by_reply_source),
+        |payload| {
+            let attributes = Attributes::after(payload, HEADER);
+            if !is_time_wait(attributes) && parse(attributes).is_some_and(|it| is_stale(&it)) {
+                stale.push(payload.to_vec());
+            }
+        },
+    )?;
     let mut forgotten = 0;
     for payload in stale {
         let Some(original) = Attributes::after(&payload, HEADER).get(CTA_TUPLE_ORIG) else { continue };
@@ -116,7 +119,7 @@ pub(crate) fn forget(
 }
 
 /// A dump request filtered by reply source. IPv4 only: many kernels invert the comparison for IPv6.
-fn only(answered_by: Ipv4Addr) -> Message {
+fn dump_by_reply_source(answered_by: Ipv4Addr) -> Message {
     let mut request = message(IPCTNL_MSG_CT_GET, AF_INET);
     request.nest(CTA_TUPLE_REPLY, |tuple| {
         tuple.nest(CTA_TUPLE_IP, |addresses| addresses.bytes(CTA_IP_V4_SRC, &answered_by.octets()));
@@ -152,7 +155,7 @@ fn port(tuple: Attributes<'_>, which: u16) -> Option<u16> {
 }
 
 /// Whether it is in TIME_WAIT, as nearly all of a busy server's are. Reusing its ports starts a new connection.
-fn has_ended(attributes: Attributes<'_>) -> bool {
+fn is_time_wait(attributes: Attributes<'_>) -> bool {
     let tcp = attributes.get(CTA_PROTOINFO).and_then(|info| info.nested().get(CTA_PROTOINFO_TCP));
     tcp.and_then(|tcp| tcp.nested().get(CTA_PROTOINFO_TCP_STATE)).is_some_and(|state| state.payload == [TIME_WAIT])
 }
@@ -220,7 +223,7 @@ mod tests {
             is_answered: true,
         };
         assert_eq!(parse(Attributes::after(&connection(ESTABLISHED), HEADER)), Some(expected));
-        let ended = [ESTABLISHED, TIME_WAIT].map(|state| has_ended(Attributes::after(&connection(state), HEADER)));
+        let ended = [ESTABLISHED, TIME_WAIT].map(|state| is_time_wait(Attributes::after(&connection(state), HEADER)));
         assert_eq!(ended, [false, true]);
     }
 
@@ -228,7 +231,7 @@ mod tests {
     fn hostile_connections_are_read_or_passed_over() {
         skep_test_support::fuzz_bytes::each(&[connection(ESTABLISHED)], |payload| {
             let attributes = Attributes::after(payload, HEADER);
-            _ = (parse(attributes), has_ended(attributes));
+            _ = (parse(attributes), is_time_wait(attributes));
         });
     }
 }

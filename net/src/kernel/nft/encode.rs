@@ -9,7 +9,7 @@ use crate::kernel::netlink::Message;
 use crate::kernel::netlink::wire::{Attribute, Attributes};
 use crate::kernel::netlink::wire::{NLM_F_APPEND, NLM_F_CREATE};
 use crate::model::ruleset::{
-    Base, Chain, Data, Expression, Key, Map, Rule, TRANSPORT_HEADER, TimeOut, Value, Verdict, port_word,
+    Base, Chain, Data, Expression, IdleTimeout, Key, Map, Rule, TRANSPORT_HEADER, Value, Verdict, port_word,
 };
 use crate::model::{Family, Layer};
 
@@ -53,7 +53,7 @@ pub(super) const NFTA_RULE_EXPRESSIONS: u16 = 4;
 pub(super) const NFTA_RULE_USERDATA: u16 = 7;
 /// The userdata of every rule in skep's tables, in the nft tool's format (type, length, content) with a type that the
 /// tool does not show. A rule substituted by another program lacks it.
-pub(super) const OURS: [u8; 6] = *b"s\x04skep";
+pub(super) const OWNER_TAG: [u8; 6] = *b"s\x04skep";
 const NFTA_LIST_ELEM: u16 = 1;
 pub(super) const NFTA_EXPR_NAME: u16 = 1;
 pub(super) const NFTA_EXPR_DATA: u16 = 2;
@@ -99,7 +99,7 @@ const NFT_DATA_VERDICT_TYPE: u32 = 0xffff_ff00;
 const FIRST_WORD: u32 = 8;
 
 /// The `NFPROTO_*` family of a layer.
-pub(super) fn number(layer: Layer) -> u8 {
+pub(super) fn nfproto(layer: Layer) -> u8 {
     match layer {
         Layer::Packets(Family::Ipv4) => NFPROTO_IPV4,
         Layer::Packets(Family::Ipv6) => NFPROTO_IPV6,
@@ -124,7 +124,7 @@ pub(super) fn message_of_family(kind: u16, family: u8) -> Message {
 }
 
 /// The begin and end messages of a transaction.
-pub(super) fn brackets() -> (Message, Message) {
+pub(super) fn batch_delimiters() -> (Message, Message) {
     let subsystem = NFNL_SUBSYS_NFTABLES.to_be_bytes();
     let header = [0, 0, subsystem[0], subsystem[1]];
     let bracket = |kind| Message::new(kind, crate::kernel::netlink::wire::NLM_F_REQUEST, &header);
@@ -181,15 +181,15 @@ pub(super) fn remove_map(table: &str, name: &str) -> Message {
 }
 
 /// Adds the `ct timeout` object that rules reference.
-pub(super) fn add_time_out(table: &str, layer: Layer, time_out: TimeOut) -> Message {
+pub(super) fn add_timeout(table: &str, layer: Layer, time_out: IdleTimeout) -> Message {
     let states = match time_out.protocol {
         PortProtocol::Tcp => TCP_STATES,
         PortProtocol::Udp => UDP_STATES,
         PortProtocol::Sctp => &[],
     };
-    let mut request = time_out_message(NFT_MSG_NEWOBJ, NLM_F_CREATE, table, time_out);
+    let mut request = timeout_message(NFT_MSG_NEWOBJ, NLM_F_CREATE, table, time_out);
     request.nest(NFTA_OBJ_DATA, |data| {
-        data.u16_be(NFTA_CT_TIMEOUT_L3PROTO, u16::from(number(layer)));
+        data.u16_be(NFTA_CT_TIMEOUT_L3PROTO, u16::from(nfproto(layer)));
         data.bytes(NFTA_CT_TIMEOUT_L4PROTO, &[time_out.protocol.number()]);
         data.nest(NFTA_CT_TIMEOUT_DATA, |seconds| {
             states.iter().for_each(|state| seconds.u32_be(*state, time_out.seconds));
@@ -199,11 +199,11 @@ pub(super) fn add_time_out(table: &str, layer: Layer, time_out: TimeOut) -> Mess
 }
 
 /// Removes it, which no rule may name any more.
-pub(super) fn remove_time_out(table: &str, time_out: TimeOut) -> Message {
-    time_out_message(NFT_MSG_DELOBJ, 0, table, time_out)
+pub(super) fn remove_timeout(table: &str, time_out: IdleTimeout) -> Message {
+    timeout_message(NFT_MSG_DELOBJ, 0, table, time_out)
 }
 
-fn time_out_message(kind: u16, flags: u16, table: &str, time_out: TimeOut) -> Message {
+fn timeout_message(kind: u16, flags: u16, table: &str, time_out: IdleTimeout) -> Message {
     let mut request = message(kind, flags);
     request.string(NFTA_OBJ_TABLE, table);
     request.string(NFTA_OBJ_NAME, &time_out.name());
@@ -216,8 +216,8 @@ pub(super) fn add_rule(table: &str, chain: &str, rule: &Rule, maps: &[Map]) -> M
     let mut request = message(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND);
     request.string(NFTA_RULE_TABLE, table);
     request.string(NFTA_RULE_CHAIN, chain);
-    expressions(&mut request, rule, maps);
-    request.bytes(NFTA_RULE_USERDATA, &OURS);
+    put_expressions(&mut request, rule, maps);
+    request.bytes(NFTA_RULE_USERDATA, &OWNER_TAG);
     request
 }
 
@@ -230,7 +230,7 @@ pub(super) fn prepend_tagged_rule(table: &str, chain: &str, rule: &Rule, tag: &s
     let mut request = message(NFT_MSG_NEWRULE, NLM_F_CREATE);
     request.string(NFTA_RULE_TABLE, table);
     request.string(NFTA_RULE_CHAIN, chain);
-    expressions(&mut request, rule, &[]);
+    put_expressions(&mut request, rule, &[]);
     request.bytes(NFTA_RULE_USERDATA, &user_data(tag));
     request
 }
@@ -300,16 +300,16 @@ pub(super) fn add_map(table: &str, map: &Map, id: u32) -> Message {
 
 /// The elements of a map, in as many messages as their lengths (16 bits) need.
 pub(super) fn add_elements(table: &str, map: &Map, id: u32) -> Vec<Message> {
-    elements(&message(NFT_MSG_NEWSETELEM, NLM_F_CREATE), table, map, id, &map.elements)
+    element_messages(&message(NFT_MSG_NEWSETELEM, NLM_F_CREATE), table, map, id, &map.elements)
 }
 
 /// Removes elements from a map, by their keys.
 pub(super) fn remove_elements(table: &str, map: &Map, id: u32, keys: Vec<Vec<u8>>) -> Vec<Message> {
     let keys: Vec<(Vec<u8>, Value)> = keys.into_iter().map(|key| (key, Value::None)).collect();
-    elements(&message(NFT_MSG_DELSETELEM, 0), table, map, id, &keys)
+    element_messages(&message(NFT_MSG_DELSETELEM, 0), table, map, id, &keys)
 }
 
-fn elements(begin: &Message, table: &str, map: &Map, id: u32, all: &[(Vec<u8>, Value)]) -> Vec<Message> {
+fn element_messages(begin: &Message, table: &str, map: &Map, id: u32, all: &[(Vec<u8>, Value)]) -> Vec<Message> {
     let one = |elements: &[(Vec<u8>, Value)]| {
         let mut request = begin.clone();
         request.string(1, table);
@@ -356,18 +356,18 @@ pub(super) fn read_elements(answer: Attributes<'_>) -> Vec<(Vec<u8>, Vec<u8>)> {
     answer.get(3).into_iter().flat_map(Attribute::nested).filter_map(|element| read(element.nested())).collect()
 }
 
-fn expressions(request: &mut Message, rule: &Rule, maps: &[Map]) {
+fn put_expressions(request: &mut Message, rule: &Rule, maps: &[Map]) {
     request.nest(NFTA_RULE_EXPRESSIONS, |list| {
         for expression in rule {
             list.nest(NFTA_LIST_ELEM, |element| {
-                element.string(NFTA_EXPR_NAME, name(expression));
-                element.nest(NFTA_EXPR_DATA, |data| put(data, expression, maps));
+                element.string(NFTA_EXPR_NAME, expression_name(expression));
+                element.nest(NFTA_EXPR_DATA, |data| put_expression(data, expression, maps));
             });
         }
     });
 }
 
-fn name(expression: &Expression) -> &'static str {
+fn expression_name(expression: &Expression) -> &'static str {
     match expression {
         Expression::Meta { .. } | Expression::SetMark { .. } => "meta",
         Expression::Conntrack { .. } | Expression::SetConnectionMark { .. } | Expression::SetZone { .. } => "ct",
@@ -398,7 +398,7 @@ fn put_port(data: &mut Message, offset: u32) {
     }
 }
 
-fn put(data: &mut Message, expression: &Expression, maps: &[Map]) {
+fn put_expression(data: &mut Message, expression: &Expression, maps: &[Map]) {
     match expression {
         Expression::Meta { key, word } | Expression::Conntrack { key, word } | Expression::Route { key, word } => {
             data.u32_be(1, FIRST_WORD + word);
@@ -498,7 +498,7 @@ fn put_lookup(data: &mut Message, set: &str, target: Option<u32>, maps: &[Map]) 
 /// To the address in word 0 on, and the port in another word.
 fn put_nat(data: &mut Message, kind: u32, family: Family, port: Option<u32>) {
     data.u32_be(1, kind);
-    data.u32_be(2, u32::from(number(family.into())));
+    data.u32_be(2, u32::from(nfproto(family.into())));
     data.u32_be(3, FIRST_WORD);
     if let Some(word) = port {
         data.u32_be(5, FIRST_WORD + word);
@@ -539,8 +539,8 @@ mod tests {
     /// What `nft --debug=netlink` tells of `ct timeout idle-udp-600 { protocol udp; policy = { unreplied: 600, replied: 600 } }`.
     #[test]
     fn a_time_out_is_encoded_as_the_kernel_reads_it() {
-        let time_out = TimeOut { protocol: PortProtocol::Udp, seconds: 600 };
-        let octets = add_time_out("skep", Family::Ipv4.into(), time_out).finish(5);
+        let time_out = IdleTimeout { protocol: PortProtocol::Udp, seconds: 600 };
+        let octets = add_timeout("skep", Family::Ipv4.into(), time_out).finish(5);
         let expected: &[&[u8]] = &[
             &[0x64, 0, 0, 0, 0x12, 0x0a, 0, 4, 5, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0],
             &[9, 0, 1, 0, b's', b'k', b'e', b'p', 0, 0, 0, 0],

@@ -11,7 +11,7 @@ use super::encode::{
     NFTA_TABLE_NAME,
 };
 use super::foreign_chains;
-use super::foreign_chains::Barrier;
+use super::foreign_chains::BlockingChain;
 use crate::kernel::netlink::socket::errno;
 use crate::kernel::netlink::{Attributes, NetlinkSocket};
 use crate::model::Family;
@@ -26,7 +26,7 @@ const INET: u8 = 1;
 
 /// A tagged rule of ours in the foreign chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Tagged {
+struct TaggedRule {
     /// What it lets through: `i:LINK` or `o:LINK`.
     subject: String,
     handle: Vec<u8>,
@@ -37,13 +37,13 @@ struct Tagged {
 struct ForwardChain {
     /// By its policy, or by a last rule that ends what is left.
     drops: bool,
-    ours: Vec<Tagged>,
+    ours: Vec<TaggedRule>,
 }
 
 /// Reads the FORWARD chain of a family; all empty when there is none.
 fn forward_chain(socket: &NetlinkSocket, family: Family) -> io::Result<ForwardChain> {
-    let number = encode::number(family.into());
-    let chains = socket.dump(encode::message(encode::NFT_MSG_GETCHAIN, 0).about(number))?;
+    let number = encode::nfproto(family.into());
+    let chains = socket.dump(encode::message(encode::NFT_MSG_GETCHAIN, 0).with_address_family(number))?;
     let is_there = chains.iter().any(|payload| {
         let attributes = Attributes::after(payload, HEADER);
         let is = |kind, wanted| attributes.get(kind).is_some_and(|name| name.string() == wanted);
@@ -52,11 +52,11 @@ fn forward_chain(socket: &NetlinkSocket, family: Family) -> io::Result<ForwardCh
     if !is_there {
         return Ok(ForwardChain::default());
     }
-    let drops = foreign_chains::barriers(socket)?.iter().any(|barrier| barrier.is(family, TABLE, CHAIN));
+    let drops = foreign_chains::blocking_chains(socket)?.iter().any(|barrier| barrier.is(family, TABLE, CHAIN));
     let mut request = encode::message(encode::NFT_MSG_GETRULE, 0);
     request.string(NFTA_RULE_TABLE, TABLE);
     request.string(NFTA_RULE_CHAIN, CHAIN);
-    let rules = socket.dump(request.about(number))?;
+    let rules = socket.dump(request.with_address_family(number))?;
     let ours = rules.iter().filter_map(|payload| {
         let attributes = Attributes::after(payload, HEADER);
         let in_chain =
@@ -64,18 +64,18 @@ fn forward_chain(socket: &NetlinkSocket, family: Family) -> io::Result<ForwardCh
         let comment = attributes.get(NFTA_RULE_USERDATA)?.payload.get(2..)?;
         let comment = std::str::from_utf8(comment).ok()?.trim_end_matches('\0');
         let subject = comment.strip_prefix(TAG).filter(|_| in_chain)?.to_owned();
-        Some(Tagged { subject, handle: attributes.get(NFTA_RULE_HANDLE)?.payload.to_vec() })
+        Some(TaggedRule { subject, handle: attributes.get(NFTA_RULE_HANDLE)?.payload.to_vec() })
     });
     Ok(ForwardChain { drops, ours: ours.collect() })
 }
 
-/// Whether it is one of the two chains that [`let_through`] adds rules to.
-pub(crate) fn is_forward_chain(barrier: &Barrier) -> bool {
+/// Whether it is one of the two chains that [`sync_accept_rules`] adds rules to.
+pub(crate) fn is_forward_chain(barrier: &BlockingChain) -> bool {
     [Family::Ipv4, Family::Ipv6].iter().any(|family| barrier.is(*family, TABLE, CHAIN))
 }
 
 /// Reconciles the tagged rules so that they accept the traffic of exactly these links.
-pub(crate) fn let_through(socket: &NetlinkSocket, family: Family, links: &[String]) -> io::Result<()> {
+pub(crate) fn sync_accept_rules(socket: &NetlinkSocket, family: Family, links: &[String]) -> io::Result<()> {
     let chain = forward_chain(socket, family)?;
     let wanted: Vec<String> = if chain.drops {
         links.iter().flat_map(|link| [format!("i:{link}"), format!("o:{link}")]).collect()
@@ -102,13 +102,18 @@ pub(crate) fn let_through(socket: &NetlinkSocket, family: Family, links: &[Strin
     if messages.is_empty() {
         return Ok(());
     }
-    let (begin, end) = encode::brackets();
-    let messages = messages.into_iter().map(|message| message.about(encode::number(family.into()))).collect();
+    let (begin, end) = encode::batch_delimiters();
+    let messages =
+        messages.into_iter().map(|message| message.with_address_family(encode::nfproto(family.into()))).collect();
     socket.batch(begin, messages, end).map_err(|failure| failure.source)
 }
 
 /// The links that no rule of this `inet` table mentions; empty if the table does not exist.
-pub(crate) fn unnamed<'a>(socket: &NetlinkSocket, table: &str, links: &'a [String]) -> io::Result<Vec<&'a str>> {
+pub(crate) fn unmentioned_links<'a>(
+    socket: &NetlinkSocket,
+    table: &str,
+    links: &'a [String],
+) -> io::Result<Vec<&'a str>> {
     let mut request = encode::message_of_family(encode::NFT_MSG_GETTABLE, INET);
     request.string(NFTA_TABLE_NAME, table);
     match socket.query(request) {

@@ -21,7 +21,7 @@ const FAMILIES: [(u8, &str); 4] = [(1, "inet"), (2, "ip"), (7, "bridge"), (10, "
 
 /// A base chain on the forward hook that drops or rejects whatever it does not explicitly accept.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Barrier {
+pub(crate) struct BlockingChain {
     pub(crate) family: &'static str,
     pub(crate) table: String,
     pub(crate) chain: String,
@@ -29,7 +29,7 @@ pub(crate) struct Barrier {
     pub(crate) by_policy: bool,
 }
 
-impl Barrier {
+impl BlockingChain {
     /// Whether it is the chain of that name of a table of that family.
     pub(crate) fn is(&self, family: Family, table: &str, chain: &str) -> bool {
         let family = if family == Family::Ipv4 { "ip" } else { "ip6" };
@@ -38,7 +38,7 @@ impl Barrier {
 }
 
 /// Every such chain that is not ours.
-pub(crate) fn barriers(socket: &NetlinkSocket) -> io::Result<Vec<Barrier>> {
+pub(crate) fn blocking_chains(socket: &NetlinkSocket) -> io::Result<Vec<BlockingChain>> {
     let mut found = Vec::new();
     for payload in socket.dump(encode::message_of_any_family(encode::NFT_MSG_GETCHAIN))? {
         let attributes = Attributes::after(&payload, HEADER);
@@ -51,14 +51,14 @@ pub(crate) fn barriers(socket: &NetlinkSocket) -> io::Result<Vec<Barrier>> {
             continue;
         }
         let by_policy = attributes.get(NFTA_CHAIN_POLICY).and_then(|policy| policy.u32_be()) == Some(NF_DROP);
-        if by_policy || last_rule_ends_all(socket, number, &table, &chain)? {
-            found.push(Barrier { family, table, chain, by_policy });
+        if by_policy || last_rule_drops_all(socket, number, &table, &chain)? {
+            found.push(BlockingChain { family, table, chain, by_policy });
         }
     }
     Ok(found)
 }
 
-fn last_rule_ends_all(socket: &NetlinkSocket, family: u8, table: &str, chain: &str) -> io::Result<bool> {
+fn last_rule_drops_all(socket: &NetlinkSocket, family: u8, table: &str, chain: &str) -> io::Result<bool> {
     let mut request = encode::message_of_family(encode::NFT_MSG_GETRULE, family);
     request.string(NFTA_RULE_TABLE, table);
     request.string(NFTA_RULE_CHAIN, chain);
@@ -68,11 +68,11 @@ fn last_rule_ends_all(socket: &NetlinkSocket, family: u8, table: &str, chain: &s
         let is = |kind, wanted| attributes.get(kind).is_some_and(|name| name.string() == wanted);
         is(NFTA_RULE_TABLE, table) && is(NFTA_RULE_CHAIN, chain)
     });
-    Ok(last.is_some_and(|rule| ends_all(rule).unwrap_or(false)))
+    Ok(last.is_some_and(|rule| drops_unconditionally(rule).unwrap_or(false)))
 }
 
 /// Whether a rule drops or rejects unconditionally, apart from counting and logging.
-fn ends_all(rule: Attributes<'_>) -> Option<bool> {
+fn drops_unconditionally(rule: Attributes<'_>) -> Option<bool> {
     let mut ends = false;
     for element in rule.get(NFTA_RULE_EXPRESSIONS)?.nested() {
         let expression = element.nested();

@@ -13,4 +13,4 @@ pub(crate) mod foreign_chains;
 pub(crate) mod source_match;
 pub(crate) mod table;
 
-pub(crate) use crate::model::ruleset::{Chain, Data, Expression as E, Hook, Key, Map, Rule, TimeOut};
+pub(crate) use crate::model::ruleset::{Chain, Data, Expression as E, Hook, IdleTimeout, Key, Map, Rule};

@@ -18,7 +18,7 @@ const ADVERTISEMENT: u8 = 136;
 
 /// A field in which a frame states its sender's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Claim {
+pub(crate) enum SourceField {
     /// The source of an IPv4 packet.
     Ipv4,
     /// The sender of an ARP packet.
@@ -31,15 +31,15 @@ pub(crate) enum Claim {
     Mac,
 }
 
-impl Claim {
+impl SourceField {
     /// Matches the frames that have this field.
-    pub(crate) fn is_made(self) -> Rule {
+    pub(crate) fn match_frames(self) -> Rule {
         match self {
-            Self::Ipv4 => carries(ETHERTYPE_IPV4),
-            Self::Arp => carries(ETHERTYPE_ARP),
-            Self::Ipv6 => carries(ETHERTYPE_IPV6),
+            Self::Ipv4 => match_meta_protocol(ETHERTYPE_IPV4),
+            Self::Arp => match_meta_protocol(ETHERTYPE_ARP),
+            Self::Ipv6 => match_meta_protocol(ETHERTYPE_IPV6),
             Self::Advertisement => rule([
-                carries(ETHERTYPE_IPV6),
+                match_meta_protocol(ETHERTYPE_IPV6),
                 vec![load_protocol(0), equals(&[ICMPV6])],
                 vec![payload(TRANSPORT_HEADER, 0, 1, 0), equals(&[ADVERTISEMENT])],
             ]),
@@ -70,29 +70,29 @@ impl Claim {
 
 /// Rules that match double-tagged frames. Their addresses are not at the offsets that rules check, and a receiver
 /// strips all tags that name no VLAN.
-pub(crate) fn hidden() -> impl Iterator<Item = Rule> {
-    let behind = |outer| ETHERTYPES_TAGGED.map(|inner| rule([has_type(outer, 0), has_type(inner, 1)]));
+pub(crate) fn double_tagged() -> impl Iterator<Item = Rule> {
+    let behind = |outer| ETHERTYPES_TAGGED.map(|inner| rule([match_ethertype(outer, 0), match_ethertype(inner, 1)]));
     ETHERTYPES_TAGGED.into_iter().flat_map(behind)
 }
 
 /// Matches frames with an IPv4 packet and no tag, which most are.
 pub(crate) fn plain_ipv4() -> Rule {
-    has_type(ETHERTYPE_IPV4, 0)
+    match_ethertype(ETHERTYPE_IPV4, 0)
 }
 
 /// Matches tagged frames, and all others except IPv4, ARP and, if `with_ipv6`, IPv6.
-pub(crate) fn unusual(with_ipv6: bool) -> Rule {
+pub(crate) fn other_ethertypes(with_ipv6: bool) -> Rule {
     let usual = [ETHERTYPE_IPV4, ETHERTYPE_ARP].into_iter().chain(with_ipv6.then_some(ETHERTYPE_IPV6));
     let differs = |kind: u16| Expression::Compare { equal: false, value: kind.to_be_bytes().to_vec() };
     usual.flat_map(|kind| [payload(LINK_HEADER, 12, 2, 0), differs(kind)]).collect()
 }
 
 /// Matches the EtherType after this many VLAN tags. The kernel's `meta protocol` is the type after one or two tags.
-fn has_type(kind: u16, tags: u32) -> Rule {
+fn match_ethertype(kind: u16, tags: u32) -> Rule {
     vec![payload(LINK_HEADER, 12 + 4 * tags, 2, 0), equals(&kind.to_be_bytes())]
 }
 
-fn carries(kind: u16) -> Rule {
+fn match_meta_protocol(kind: u16) -> Rule {
     vec![Expression::Meta { key: META_PROTOCOL, word: 0 }, equals(&kind.to_be_bytes())]
 }
 

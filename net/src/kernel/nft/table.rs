@@ -39,53 +39,54 @@ pub(crate) fn fingerprint(
     layer: Layer,
     wanted: Option<&Ruleset>,
 ) -> io::Result<Option<Fingerprint>> {
-    let family = encode::number(layer);
+    let family = encode::nfproto(layer);
     let Some(flags) = flags(socket, family)? else { return Ok(None) };
     let chains = chains(socket, family)?;
-    let chains = within_ours(&chains, NFTA_CHAIN_TABLE);
-    let digest = chains.iter().find_map(digest_in);
+    let chains = filter_own_table(&chains, NFTA_CHAIN_TABLE);
+    let digest = chains.iter().find_map(parse_digest_chain);
     let mut request = encode::message(encode::NFT_MSG_GETRULE, 0);
     request.string(NFTA_RULE_TABLE, TABLE);
-    let rules = socket.dump(request.about(family))?;
-    let rules = within_ours(&rules, NFTA_RULE_TABLE);
+    let rules = socket.dump(request.with_address_family(family))?;
+    let rules = filter_own_table(&rules, NFTA_RULE_TABLE);
     // skep's chains have the policy accept.
     let lets_through =
         |chain: &Attributes<'_>| chain.get(NFTA_CHAIN_POLICY).is_none_or(|policy| policy.u32_be() == Some(NF_ACCEPT));
-    let is_ours = |rule: &Attributes<'_>| rule.get(NFTA_RULE_USERDATA).is_some_and(|mark| mark.payload == encode::OURS);
+    let is_ours =
+        |rule: &Attributes<'_>| rule.get(NFTA_RULE_USERDATA).is_some_and(|mark| mark.payload == encode::OWNER_TAG);
     let is_as_made = flags & DORMANT == 0 && chains.iter().all(lets_through) && rules.iter().all(is_ours);
     // A table without the chain is ours by name but not as we made it: never equal to a plan's.
     let digest = digest.filter(|_| is_as_made).unwrap_or(0);
     let maps = wanted.iter().flat_map(|ruleset| &ruleset.maps).filter(|map| !map.is_anonymous());
     let mut elements = 0_u64;
     for map in maps {
-        elements = elements.wrapping_add(elements_of(socket, family, &map.name)?);
+        elements = elements.wrapping_add(map_elements_digest(socket, family, &map.name)?);
     }
     Ok(Some(Fingerprint { digest, rules: rules.len(), elements }))
 }
 
 /// The digest recorded in the table, regardless of external changes; `None` if there is none.
 pub(crate) fn digest(socket: &NetlinkSocket, layer: Layer) -> io::Result<Option<u64>> {
-    Ok(within_ours(&chains(socket, encode::number(layer))?, NFTA_CHAIN_TABLE).iter().find_map(digest_in))
+    Ok(filter_own_table(&chains(socket, encode::nfproto(layer))?, NFTA_CHAIN_TABLE).iter().find_map(parse_digest_chain))
 }
 
 fn chains(socket: &NetlinkSocket, family: u8) -> io::Result<Vec<Vec<u8>>> {
-    socket.dump(encode::message(encode::NFT_MSG_GETCHAIN, 0).about(family))
+    socket.dump(encode::message(encode::NFT_MSG_GETCHAIN, 0).with_address_family(family))
 }
 
-fn digest_in(chain: &Attributes<'_>) -> Option<u64> {
+fn parse_digest_chain(chain: &Attributes<'_>) -> Option<u64> {
     let name = chain.get(NFTA_CHAIN_NAME)?.string();
     u64::from_str_radix(name.strip_prefix(DIGEST_PREFIX)?, 16).ok()
 }
 
 /// Filters a dump to skep's table by the attribute `of_table`, as the kernel may dump all tables.
-fn within_ours(payloads: &[Vec<u8>], of_table: u16) -> Vec<Attributes<'_>> {
+fn filter_own_table(payloads: &[Vec<u8>], of_table: u16) -> Vec<Attributes<'_>> {
     let all = payloads.iter().map(|payload| Attributes::after(payload, HEADER));
     all.filter(|attributes| attributes.get(of_table).is_some_and(|table| table.string() == TABLE)).collect()
 }
 
 /// The digest of a map's elements; 0 if the map does not exist.
-fn elements_of(socket: &NetlinkSocket, family: u8, map: &str) -> io::Result<u64> {
-    let answers = match socket.dump(encode::list_elements(TABLE, map).about(family)) {
+fn map_elements_digest(socket: &NetlinkSocket, family: u8, map: &str) -> io::Result<u64> {
+    let answers = match socket.dump(encode::list_elements(TABLE, map).with_address_family(family)) {
         Err(failure) if errno(&failure) == Some(nix::libc::ENOENT) => return Ok(0),
         answers => answers?,
     };
@@ -98,8 +99,8 @@ pub(crate) fn has_rules(socket: &NetlinkSocket, layer: Layer, chain: &str) -> io
     let mut request = encode::message(encode::NFT_MSG_GETRULE, 0);
     request.string(NFTA_RULE_TABLE, TABLE);
     request.string(NFTA_RULE_CHAIN, chain);
-    let rules = socket.dump(request.about(encode::number(layer)))?;
-    Ok(!within_ours(&rules, NFTA_RULE_TABLE).is_empty())
+    let rules = socket.dump(request.with_address_family(encode::nfproto(layer)))?;
+    Ok(!filter_own_table(&rules, NFTA_RULE_TABLE).is_empty())
 }
 
 /// The ruleset generation, which changes with every transaction on any table in the socket's namespace.
@@ -112,14 +113,14 @@ pub(crate) fn generation(socket: &NetlinkSocket) -> Option<u32> {
 
 /// Whether there is a table of ours for a layer.
 fn exists(socket: &NetlinkSocket, layer: Layer) -> io::Result<bool> {
-    Ok(flags(socket, encode::number(layer))?.is_some())
+    Ok(flags(socket, encode::nfproto(layer))?.is_some())
 }
 
 /// The flags of our table; `None` when there is none.
 fn flags(socket: &NetlinkSocket, family: u8) -> io::Result<Option<u32>> {
     let mut request = encode::message(encode::NFT_MSG_GETTABLE, 0);
     request.string(NFTA_TABLE_NAME, TABLE);
-    match socket.query(request.about(family)) {
+    match socket.query(request.with_address_family(family)) {
         Ok(table) => {
             let flags = Attributes::after(&table, HEADER).get(NFTA_TABLE_FLAGS);
             Ok(Some(flags.and_then(|flags| flags.u32_be()).unwrap_or(0)))
@@ -135,7 +136,7 @@ pub(crate) fn replace(socket: &NetlinkSocket, ruleset: &Ruleset) -> Result<(), T
     let is_there = asked.map_err(|source| TableError { detail: "table".to_owned(), source })?;
     let mut labels = Vec::new();
     let mut messages = Vec::new();
-    for (label, message) in replacement(ruleset, is_there) {
+    for (label, message) in replacement_messages(ruleset, is_there) {
         labels.push(label);
         messages.push(message);
     }
@@ -150,8 +151,8 @@ pub(crate) fn remove(socket: &NetlinkSocket, layer: Layer) -> Result<(), TableEr
 }
 
 fn transact(socket: &NetlinkSocket, layer: Layer, messages: Vec<Message>, labels: &[String]) -> Result<(), TableError> {
-    let (begin, end) = encode::brackets();
-    let messages = messages.into_iter().map(|message| message.about(encode::number(layer))).collect();
+    let (begin, end) = encode::batch_delimiters();
+    let messages = messages.into_iter().map(|message| message.with_address_family(encode::nfproto(layer))).collect();
     socket.batch(begin, messages, end).map_err(|BatchError { index, source }| TableError {
         detail: index.and_then(|index| labels.get(index)).cloned().unwrap_or_else(|| "transaction".to_owned()),
         source,
@@ -164,14 +165,14 @@ pub(super) fn digest_chain(digest: u64) -> Chain {
 }
 
 /// The messages, and what each is about. Removing a table that is not there would be refused.
-fn replacement(ruleset: &Ruleset, is_there: bool) -> Vec<(String, Message)> {
+fn replacement_messages(ruleset: &Ruleset, is_there: bool) -> Vec<(String, Message)> {
     let mut messages = Vec::new();
     if is_there {
         messages.push(("removal of the table".to_owned(), encode::remove_table(TABLE)));
     }
     messages.push(("table".to_owned(), encode::add_table(TABLE)));
-    for time_out in ruleset.time_outs() {
-        messages.push((format!("time-out {}", time_out.name()), encode::add_time_out(TABLE, ruleset.layer, time_out)));
+    for time_out in ruleset.idle_timeouts() {
+        messages.push((format!("time-out {}", time_out.name()), encode::add_timeout(TABLE, ruleset.layer, time_out)));
     }
     let digest = digest_chain(ruleset.digest());
     for chain in std::iter::once(&digest).chain(&ruleset.chains) {

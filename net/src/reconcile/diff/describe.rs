@@ -6,7 +6,7 @@ use crate::model::op::Op;
 
 impl fmt::Display for Op {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let place = self.place();
+        let place = self.namespace();
         match self {
             Self::AddNamespace { .. } => write!(f, "{place} is missing"),
             Self::RemoveNamespace { .. } => write!(f, "{place} is left over"),

@@ -9,27 +9,27 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use crate::model::intent::Balance;
-use crate::model::{Family, Layer, Link, LinkKind, Place, Plan, Space};
+use crate::model::{Family, Layer, Link, LinkKind, NetnsId, NetnsState, Plan};
 
 /// The operations that turn `observed` into `desired`.
 pub(crate) fn diff(observed: &Plan, desired: &Plan) -> Vec<Op> {
     let mut ops = Vec::new();
-    let nothing = Space::default();
+    let nothing = NetnsState::default();
     for place in desired.places.keys().filter(|place| !observed.places.contains_key(place)) {
-        if let Place::Named(name) = place {
+        if let NetnsId::Named(name) = place {
             ops.push(Op::AddNamespace { name: name.clone() });
         }
     }
-    let mut places: Vec<&Place> = observed.places.keys().chain(desired.places.keys()).collect();
+    let mut places: Vec<&NetnsId> = observed.places.keys().chain(desired.places.keys()).collect();
     places.sort();
     places.dedup();
     let pairs = places.into_iter().map(|place| {
         let (old, new) = (observed.places.get(place), desired.places.get(place));
         (place, old.unwrap_or(&nothing), new.unwrap_or(&nothing))
     });
-    let pairs: Vec<(&Place, &Space, &Space)> = pairs.collect();
+    let pairs: Vec<(&NetnsId, &NetnsState, &NetnsState)> = pairs.collect();
     for (place, old, new) in &pairs {
-        remove_links(place, old, new, is_sealed, &mut ops);
+        remove_links(place, old, new, is_encrypted_tunnel, &mut ops);
     }
     for (place, old, new) in &pairs {
         remove_traffic(place, old, new, &mut ops);
@@ -38,10 +38,10 @@ pub(crate) fn diff(observed: &Plan, desired: &Plan) -> Vec<Op> {
         replace_rules(place, old, new, &mut ops);
     }
     for (place, old, new) in &pairs {
-        let goes = *place != &Place::Host && !desired.places.contains_key(place);
+        let goes = *place != &NetnsId::Host && !desired.places.contains_key(place);
         // A bridge goes with its namespace: the kernel takes some 30 milliseconds for each link.
         let is_spared = |link: &Link| link.kind == LinkKind::Loopback || goes && link.kind == LinkKind::Bridge;
-        remove_links(place, old, new, |link| !is_spared(link) && !is_sealed(link), &mut ops);
+        remove_links(place, old, new, |link| !is_spared(link) && !is_encrypted_tunnel(link), &mut ops);
     }
     for (place, old, new) in &pairs {
         set_defaults(place, old, new, &mut ops);
@@ -50,13 +50,13 @@ pub(crate) fn diff(observed: &Plan, desired: &Plan) -> Vec<Op> {
         add_links(place, old, new, desired, &mut ops);
     }
     for (place, old, new) in &pairs {
-        add_content(place, old, new, &mut ops);
+        configure_links(place, old, new, &mut ops);
     }
     for (place, old, new) in &pairs {
         add_traffic(place, old, new, &mut ops);
     }
     for place in observed.places.keys().filter(|place| !desired.places.contains_key(place)) {
-        if let Place::Named(name) = place {
+        if let NetnsId::Named(name) = place {
             ops.push(Op::RemoveNamespace { name: name.clone() });
         }
     }
@@ -64,12 +64,12 @@ pub(crate) fn diff(observed: &Plan, desired: &Plan) -> Vec<Op> {
 }
 
 /// Whether the link has to be recreated.
-fn replaced(old: &Link, new: &Link) -> bool {
+fn needs_recreation(old: &Link, new: &Link) -> bool {
     old.kind != new.kind
 }
 
 /// Whether a link that stays, or comes, has to be changed.
-fn changed(old: &Link, new: &Link) -> bool {
+fn needs_update(old: &Link, new: &Link) -> bool {
     (new.mac.is_some() && old.mac != new.mac)
         || (new.mtu.is_some() && old.mtu != new.mtu)
         || (new.master.is_some() && old.master != new.master)
@@ -77,29 +77,29 @@ fn changed(old: &Link, new: &Link) -> bool {
 }
 
 /// Whether a link stays without being recreated. If it does not, the kernel removes what is attached to it.
-fn survives(name: &str, old: &Space, new: &Space) -> bool {
+fn survives(name: &str, old: &NetnsState, new: &NetnsState) -> bool {
     match (old.links.get(name), new.links.get(name)) {
-        (Some(old), Some(new)) => !replaced(old, new),
+        (Some(old), Some(new)) => !needs_recreation(old, new),
         _ => false,
     }
 }
 
 /// Whether one of a service's backends continues to serve. If none does, the old ones are removed or drained only after
 /// the new ones are added, as clients keep arriving.
-fn stays_served(old: &BTreeMap<Ipv4Addr, u32>, new: &BTreeMap<Ipv4Addr, u32>) -> bool {
+fn keeps_serving_backend(old: &BTreeMap<Ipv4Addr, u32>, new: &BTreeMap<Ipv4Addr, u32>) -> bool {
     new.iter().all(|(_, weight)| *weight == 0)
         || new.iter().any(|(backend, weight)| *weight > 0 && old.get(backend).is_some_and(|weight| *weight > 0))
 }
 
-fn remove_traffic(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
+fn remove_traffic(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
     let at = || place.clone();
     for (mark, backends) in &old.services {
         let Some(wanted) = new.services.get(mark) else {
             ops.push(Op::RemoveService { place: at(), mark: *mark });
             continue;
         };
-        if stays_served(backends, wanted) {
-            part_with_backends(place, *mark, backends, wanted, ops);
+        if keeps_serving_backend(backends, wanted) {
+            remove_or_drain_backends(place, *mark, backends, wanted, ops);
         }
     }
     let stays = |link: &String| survives(link, old, new);
@@ -129,13 +129,19 @@ fn remove_traffic(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
 /// Updates the rules of a namespace whose links stay: they may steer traffic away from removed objects, and depend on
 /// no new ones. Services handed to IPVS must exist there first, or clients that the rules served so far would be
 /// refused.
-fn replace_rules(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
+fn replace_rules(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
     set_services(place, old, new, |mark| service_comes_first(old, new, mark), ops);
     set_firewalls(place, old, new, |layer| rules_come_first(old, new, layer), ops);
 }
 
 /// Brings the tables of the chosen layers to their rules, where they differ.
-fn set_firewalls(place: &Place, old: &Space, new: &Space, chosen: impl Fn(Layer) -> bool, ops: &mut Vec<Op>) {
+fn set_firewalls(
+    place: &NetnsId,
+    old: &NetnsState,
+    new: &NetnsState,
+    chosen: impl Fn(Layer) -> bool,
+    ops: &mut Vec<Op>,
+) {
     for layer in Layer::ALL.into_iter().filter(|layer| chosen(*layer)) {
         let before = old.table(layer);
         if let Some(firewall) = new.table(layer).filter(|wanted| before != Some(*wanted)) {
@@ -146,17 +152,17 @@ fn set_firewalls(place: &Place, old: &Space, new: &Space, chosen: impl Fn(Layer)
     }
 }
 
-fn rules_come_first(old: &Space, new: &Space, layer: Layer) -> bool {
+fn rules_come_first(old: &NetnsState, new: &NetnsState, layer: Layer) -> bool {
     old.table(layer).is_some() && new.links.keys().all(|link| survives(link, old, new))
 }
 
-fn service_comes_first(old: &Space, new: &Space, mark: u32) -> bool {
+fn service_comes_first(old: &NetnsState, new: &NetnsState, mark: u32) -> bool {
     !old.services.contains_key(&mark) && rules_come_first(old, new, Family::Ipv4.into())
 }
 
 /// Removes deleted backends and sets draining ones to weight 0.
-fn part_with_backends(
-    place: &Place,
+fn remove_or_drain_backends(
+    place: &NetnsId,
     mark: u32,
     old: &BTreeMap<Ipv4Addr, u32>,
     new: &BTreeMap<Ipv4Addr, u32>,
@@ -173,13 +179,19 @@ fn part_with_backends(
 }
 
 /// Whether the link is the tunnel of an encrypted overlay, which must not outlive its encryption rules.
-fn is_sealed(link: &Link) -> bool {
+fn is_encrypted_tunnel(link: &Link) -> bool {
     matches!(link.kind, LinkKind::Vxlan { sealed: true, .. })
 }
 
 /// Removes the chosen links that do not survive. Removing one end of a veth pair removes the other; listing both is
 /// harmless.
-fn remove_links(place: &Place, old: &Space, new: &Space, chosen: impl Fn(&Link) -> bool, ops: &mut Vec<Op>) {
+fn remove_links(
+    place: &NetnsId,
+    old: &NetnsState,
+    new: &NetnsState,
+    chosen: impl Fn(&Link) -> bool,
+    ops: &mut Vec<Op>,
+) {
     for (name, link) in &old.links {
         if chosen(link) && !survives(name, old, new) {
             ops.push(Op::RemoveLink { place: place.clone(), link: name.clone() });
@@ -189,17 +201,17 @@ fn remove_links(place: &Place, old: &Space, new: &Space, chosen: impl Fn(&Link) 
 
 /// Sets the namespace's sysctls, which new links inherit, and the encryption that must exist before a tunnel carries
 /// traffic.
-fn set_defaults(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
+fn set_defaults(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
     let before = old.sealing.clone().unwrap_or_default();
     if let Some(sealing) = new.sealing.clone().filter(|sealing| !sealing.is_met_by(&before)) {
         ops.push(Op::SetSealing { place: place.clone(), sealing, before });
     }
-    let is_early = |name: &str| link_of(name, new).is_none() && !comes_with_rules(name);
+    let is_early = |name: &str| link_of_sysctl(name, new).is_none() && !needs_netfilter_module(name);
     let differs = |name: &str, value: &String| is_early(name) && old.sysctls.get(name) != Some(value);
     set_sysctls(place, new, differs, ops);
 }
 
-fn set_sysctls(place: &Place, new: &Space, differs: impl Fn(&str, &String) -> bool, ops: &mut Vec<Op>) {
+fn set_sysctls(place: &NetnsId, new: &NetnsState, differs: impl Fn(&str, &String) -> bool, ops: &mut Vec<Op>) {
     let values = new.sysctls.iter().filter(|(name, value)| differs(name, value));
     let values: BTreeMap<String, String> = values.map(|(name, value)| (name.clone(), value.clone())).collect();
     if !values.is_empty() {
@@ -208,16 +220,16 @@ fn set_sysctls(place: &Place, new: &Space, differs: impl Fn(&str, &String) -> bo
 }
 
 /// Whether a setting may be missing until the first rules have had the kernel load its module.
-fn comes_with_rules(sysctl: &str) -> bool {
+fn needs_netfilter_module(sysctl: &str) -> bool {
     sysctl.starts_with("net/netfilter/")
 }
 
 /// The link whose setting this is.
-fn link_of<'a>(sysctl: &str, space: &'a Space) -> Option<&'a String> {
+fn link_of_sysctl<'a>(sysctl: &str, space: &'a NetnsState) -> Option<&'a String> {
     sysctl.split('/').find_map(|part| space.links.get_key_value(part)).map(|(link, _)| link)
 }
 
-fn add_links(place: &Place, old: &Space, new: &Space, desired: &Plan, ops: &mut Vec<Op>) {
+fn add_links(place: &NetnsId, old: &NetnsState, new: &NetnsState, desired: &Plan, ops: &mut Vec<Op>) {
     // Bridges first: they are what the others become ports of.
     let rank = |link: &Link| u8::from(link.kind != LinkKind::Bridge);
     let mut links: Vec<(&String, &Link)> = new.links.iter().collect();
@@ -235,7 +247,7 @@ fn add_links(place: &Place, old: &Space, new: &Space, desired: &Plan, ops: &mut 
             ops.push(Op::AddLink { place: place.clone(), name: name.clone(), link: link.clone(), inner_mac });
         }
         let change = match old.links.get(name).filter(|_| !fresh) {
-            Some(before) => changed(before, link),
+            Some(before) => needs_update(before, link),
             None => link.master.is_some(),
         };
         if change {
@@ -244,12 +256,12 @@ fn add_links(place: &Place, old: &Space, new: &Space, desired: &Plan, ops: &mut 
     }
 }
 
-fn add_content(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
+fn configure_links(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
     let at = || place.clone();
     let kept = |link: &String| survives(link, old, new);
     // A recreated link has default sysctls, and they determine which addresses it may have.
     let differs = |name: &str, value: &String| {
-        link_of(name, new).is_some_and(|link| !kept(link) || old.sysctls.get(name) != Some(value))
+        link_of_sysctl(name, new).is_some_and(|link| !kept(link) || old.sysctls.get(name) != Some(value))
     };
     set_sysctls(place, new, differs, ops);
     for (link, address) in &new.addresses {
@@ -268,10 +280,10 @@ fn add_content(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
         }
     }
     set_firewalls(place, old, new, |layer| !rules_come_first(old, new, layer), ops);
-    set_sysctls(place, new, |name, value| comes_with_rules(name) && old.sysctls.get(name) != Some(value), ops);
+    set_sysctls(place, new, |name, value| needs_netfilter_module(name) && old.sysctls.get(name) != Some(value), ops);
 }
 
-fn add_traffic(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
+fn add_traffic(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
     let at = || place.clone();
     let kept = |link: &String| survives(link, old, new);
     for (name, link) in &new.links {
@@ -294,7 +306,7 @@ fn add_traffic(place: &Place, old: &Space, new: &Space, ops: &mut Vec<Op>) {
 }
 
 /// Brings the chosen virtual services to their backends.
-fn set_services(place: &Place, old: &Space, new: &Space, chosen: impl Fn(u32) -> bool, ops: &mut Vec<Op>) {
+fn set_services(place: &NetnsId, old: &NetnsState, new: &NetnsState, chosen: impl Fn(u32) -> bool, ops: &mut Vec<Op>) {
     let at = || place.clone();
     for (mark, backends) in new.services.iter().filter(|(mark, _)| chosen(**mark)) {
         let before = old.services.get(mark);
@@ -312,8 +324,8 @@ fn set_services(place: &Place, old: &Space, new: &Space, chosen: impl Fn(u32) ->
                 ops.push(Op::SetBackend { place: at(), mark: *mark, backend: *backend, weight: *weight });
             }
         }
-        if let Some(replaced) = before.filter(|before| !stays_served(before, backends)) {
-            part_with_backends(place, *mark, replaced, backends, ops);
+        if let Some(replaced) = before.filter(|before| !keeps_serving_backend(before, backends)) {
+            remove_or_drain_backends(place, *mark, replaced, backends, ops);
         }
     }
 }

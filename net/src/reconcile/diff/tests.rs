@@ -28,7 +28,7 @@ impl Model {
         Err(Error::InvalidIntent { subject: "model".to_owned(), reason: what.to_owned() })
     }
 
-    fn with_link(&mut self, place: &Place, link: &str, change: impl FnOnce(&mut Space)) -> Result<()> {
+    fn with_link(&mut self, place: &NetnsId, link: &str, change: impl FnOnce(&mut NetnsState)) -> Result<()> {
         match self.0.places.get_mut(place) {
             Some(space) if space.links.contains_key(link) => {
                 change(space);
@@ -38,7 +38,7 @@ impl Model {
         }
     }
 
-    fn drop_link(&mut self, place: &Place, name: &str) {
+    fn drop_link(&mut self, place: &NetnsId, name: &str) {
         let Some(space) = self.0.places.get_mut(place) else { return };
         let Some(link) = space.links.remove(name) else { return };
         space.addresses.retain(|(on, _)| on != name);
@@ -55,7 +55,7 @@ impl Model {
         }
     }
 
-    fn add_link(&mut self, place: &Place, name: &str, link: &Link, inner_mac: Option<MacAddress>) -> Result<()> {
+    fn add_link(&mut self, place: &NetnsId, name: &str, link: &Link, inner_mac: Option<MacAddress>) -> Result<()> {
         let made = Link { up: false, master: None, port: PortMode::default(), ..link.clone() };
         if let LinkKind::Veth { peer: Some((other, peer)), .. } = &link.kind {
             let kind = LinkKind::Veth { peer: Some((place.clone(), name.to_owned())), outer: false };
@@ -65,12 +65,12 @@ impl Model {
         self.insert(place, name, made)
     }
 
-    fn insert(&mut self, place: &Place, name: &str, link: Link) -> Result<()> {
+    fn insert(&mut self, place: &NetnsId, name: &str, link: Link) -> Result<()> {
         let taken = self.0.places.get_mut(place).map(|space| space.links.insert(name.to_owned(), link));
         if taken == Some(None) { Ok(()) } else { Self::refuse(name) }
     }
 
-    fn change_link(&mut self, place: &Place, name: &str, wanted: &Link) -> Result<()> {
+    fn change_link(&mut self, place: &NetnsId, name: &str, wanted: &Link) -> Result<()> {
         let master = wanted.master.clone();
         if let (Some(master), Some(space)) = (&master, self.0.places.get(place))
             && !space.links.contains_key(master)
@@ -92,13 +92,13 @@ impl Kernel for Model {
         match op.clone() {
             Op::AddNamespace { name } => {
                 let loopback = Link { up: false, ..Link::new(LinkKind::Loopback) };
-                let space = Space { links: [("lo".to_owned(), loopback)].into(), ..Space::default() };
-                if self.0.places.insert(Place::Named(name.clone()), space).is_some() {
+                let space = NetnsState { links: [("lo".to_owned(), loopback)].into(), ..NetnsState::default() };
+                if self.0.places.insert(NetnsId::Named(name.clone()), space).is_some() {
                     return Self::refuse(&name);
                 }
             }
             Op::RemoveNamespace { name } => {
-                let place = Place::Named(name.clone());
+                let place = NetnsId::Named(name.clone());
                 let is_left = |link: &Link| !matches!(link.kind, LinkKind::Loopback | LinkKind::Bridge);
                 if self.0.places.get(&place).is_none_or(|space| space.links.values().any(is_left)) {
                     return Self::refuse(&name);
@@ -218,7 +218,7 @@ fn amended(mut whole: Ruleset, before: &Ruleset, after: &Ruleset) -> Ruleset {
     whole
 }
 
-fn table(space: &mut Space, layer: Layer) -> &mut Option<Firewall> {
+fn table(space: &mut NetnsState, layer: Layer) -> &mut Option<Firewall> {
     match layer {
         Layer::Packets(Family::Ipv4) => &mut space.firewall,
         Layer::Packets(Family::Ipv6) => &mut space.firewall_ipv6,
@@ -231,11 +231,11 @@ fn plan_of(octets: &[u8]) -> Plan {
     let octets = std::cell::RefCell::new(octets.iter().copied());
     let next = || octets.borrow_mut().next().unwrap_or(0);
     let mut plan = Plan::default();
-    plan.space(&Place::Host);
-    let inner: Vec<Place> =
-        ["a", "b"].into_iter().filter(|_| next() % 4 > 0).map(|name| Place::Named(name.to_owned())).collect();
-    for place in inner.iter().chain([&Place::Host]) {
-        let space = plan.space(place);
+    plan.namespace_mut(&NetnsId::Host);
+    let inner: Vec<NetnsId> =
+        ["a", "b"].into_iter().filter(|_| next() % 4 > 0).map(|name| NetnsId::Named(name.to_owned())).collect();
+    for place in inner.iter().chain([&NetnsId::Host]) {
+        let space = plan.namespace_mut(place);
         for name in ["br0", "br1"].into_iter().filter(|_| next() % 2 > 0) {
             let link =
                 Link { mtu: Some(1400 + u32::from(next() % 2)), up: next() % 4 > 0, ..Link::new(LinkKind::Bridge) };
@@ -277,13 +277,13 @@ fn plan_of(octets: &[u8]) -> Plan {
     for number in 0..3 {
         let Some(place) = inner.get(usize::from(next() % 3)) else { continue };
         let (outer, name) = (format!("skv{number}"), format!("eth{number}"));
-        let master = plan.places[&Place::Host].links.contains_key("br0").then(|| "br0".to_owned());
+        let master = plan.places[&NetnsId::Host].links.contains_key("br0").then(|| "br0".to_owned());
         let port = PortMode { isolated: master.is_some() && next() % 2 > 0, hairpin: false };
         let kind = LinkKind::Veth { peer: Some((place.clone(), name.clone())), outer: true };
-        plan.space(&Place::Host).links.insert(outer.clone(), Link { master, port, ..Link::new(kind) });
-        let kind = LinkKind::Veth { peer: Some((Place::Host, outer)), outer: false };
+        plan.namespace_mut(&NetnsId::Host).links.insert(outer.clone(), Link { master, port, ..Link::new(kind) });
+        let kind = LinkKind::Veth { peer: Some((NetnsId::Host, outer)), outer: false };
         let mac = Some(MacAddress([2, 0x42, 0, 0, 0, next() % 2]));
-        let space = plan.space(place);
+        let space = plan.namespace_mut(place);
         space.links.insert(name.clone(), Link { mac, ..Link::new(kind) });
         let address = Ipv4Net::new(Ipv4Addr::new(10, number, 0, 2 + next() % 2), 24).unwrap();
         space.addresses.insert((name.clone(), address.into()));
@@ -303,8 +303,9 @@ pub(crate) fn extras(model: &Plan, plan: &Plan) -> Vec<String> {
             continue;
         };
         // A loopback comes with its namespace.
-        let names =
-            |space: &Space| -> BTreeSet<String> { space.links.keys().filter(|name| *name != "lo").cloned().collect() };
+        let names = |space: &NetnsState| -> BTreeSet<String> {
+            space.links.keys().filter(|name| *name != "lo").cloned().collect()
+        };
         if names(space) != names(wanted) || space.addresses != wanted.addresses || space.routes != wanted.routes {
             extras.push(format!("{place}: {space:?}"));
         }
@@ -328,7 +329,7 @@ proptest! {
     ) {
         let (from, to) = (plan_of(&from), plan_of(&to));
         let mut model = Model(from.clone());
-        apply::up(&mut model, &diff(&from, &to)).unwrap();
+        apply::execute_until_error(&mut model, &diff(&from, &to)).unwrap();
         prop_assert_eq!(diff(&model.0, &to), vec![]);
         prop_assert_eq!(extras(&model.0, &to), Vec::<String>::new());
     }
@@ -337,10 +338,10 @@ proptest! {
     fn tearing_down_leaves_nothing(octets in proptest::collection::vec(any::<u8>(), 0..120)) {
         let from = plan_of(&octets);
         let mut to = Plan::default();
-        to.space(&Place::Host);
+        to.namespace_mut(&NetnsId::Host);
         let mut model = Model(from.clone());
-        apply::down(&mut model, &diff(&from, &to)).unwrap();
-        model.0.space(&Place::Host).sysctls.clear();
+        apply::execute_best_effort(&mut model, &diff(&from, &to)).unwrap();
+        model.0.namespace_mut(&NetnsId::Host).sysctls.clear();
         prop_assert_eq!(model.0, to);
     }
 }
@@ -348,8 +349,8 @@ proptest! {
 #[test]
 fn rules_are_there_before_a_link_comes_up_and_traffic_stops_before_links_go() {
     let mut plan = Plan::default();
-    let place = Place::Named("a".to_owned());
-    let space = plan.space(&place);
+    let place = NetnsId::Named("a".to_owned());
+    let space = plan.namespace_mut(&place);
     let tunnel = LinkKind::Vxlan { vni: 4096, port: 4789, local: Ipv4Addr::LOCALHOST, sealed: false };
     space.links.insert("br0".to_owned(), Link::new(LinkKind::Bridge));
     space.links.insert("vxlan0".to_owned(), Link::new(tunnel));
@@ -371,8 +372,8 @@ fn rules_are_there_before_a_link_comes_up_and_traffic_stops_before_links_go() {
 fn the_tunnel_of_an_encrypted_overlay_goes_before_the_rules() {
     let mut plan = Plan::default();
     let tunnel = LinkKind::Vxlan { vni: 4096, port: 4789, local: Ipv4Addr::LOCALHOST, sealed: true };
-    plan.space(&Place::Named("a".to_owned())).links.insert("vxlan0".to_owned(), Link::new(tunnel));
-    plan.space(&Place::Host).firewall = Some(Firewall::new(Ruleset::default()));
+    plan.namespace_mut(&NetnsId::Named("a".to_owned())).links.insert("vxlan0".to_owned(), Link::new(tunnel));
+    plan.namespace_mut(&NetnsId::Host).firewall = Some(Firewall::new(Ruleset::default()));
     let ops = diff(&plan, &Plan::default());
     assert!(
         matches!(ops[..], [Op::RemoveLink { .. }, Op::RemoveFirewall { .. }, Op::RemoveNamespace { .. }]),
@@ -382,11 +383,11 @@ fn the_tunnel_of_an_encrypted_overlay_goes_before_the_rules() {
 
 #[test]
 fn who_takes_over_a_service_comes_before_who_served_it_goes() {
-    let place = Place::Named("a".to_owned());
+    let place = NetnsId::Named("a".to_owned());
     let plan = |backends: &[(u8, u32)]| {
         let mut plan = Plan::default();
         let backends = backends.iter().map(|(last, weight)| (Ipv4Addr::new(10, 0, 0, *last), *weight));
-        plan.space(&place).services.insert(1, backends.collect());
+        plan.namespace_mut(&place).services.insert(1, backends.collect());
         plan
     };
     for (from, to) in [([(1, 0), (2, 1)], vec![(1, 1), (2, 0)]), ([(1, 1), (2, 0)], vec![(2, 1)])] {
@@ -405,13 +406,13 @@ fn who_takes_over_a_service_comes_before_who_served_it_goes() {
 
 #[test]
 fn ipvs_knows_a_service_before_rules_leave_it_its_clients() {
-    let place = Place::Named("a".to_owned());
+    let place = NetnsId::Named("a".to_owned());
     let mut before = Plan::default();
-    before.space(&place).firewall = Some(Firewall::new(Ruleset::default()));
+    before.namespace_mut(&place).firewall = Some(Firewall::new(Ruleset::default()));
     let mut after = before.clone();
     let chains = vec![Chain::plain("mark".to_owned(), Vec::new())];
-    after.space(&place).firewall = Some(Firewall::new(Ruleset { chains, ..Ruleset::default() }));
-    after.space(&place).services.insert(1, [(Ipv4Addr::LOCALHOST, 1)].into());
+    after.namespace_mut(&place).firewall = Some(Firewall::new(Ruleset { chains, ..Ruleset::default() }));
+    after.namespace_mut(&place).services.insert(1, [(Ipv4Addr::LOCALHOST, 1)].into());
     let ops = diff(&before, &after);
     assert!(matches!(ops[..], [Op::AddService { .. }, Op::SetBackend { .. }, Op::SetFirewall { .. }]), "{ops:?}");
 }
@@ -431,12 +432,12 @@ impl Kernel for Failing {
 
 #[test]
 fn the_way_up_ends_at_the_first_failure_and_the_way_down_goes_on() {
-    let ops = vec![Op::RemoveFirewall { place: Place::Host, layer: Family::Ipv4.into() }; 5];
+    let ops = vec![Op::RemoveFirewall { place: NetnsId::Host, layer: Family::Ipv4.into() }; 5];
     let mut kernel = Failing { at: vec![2, 4], done: 0 };
-    assert!(apply::up(&mut kernel, &ops).is_err());
+    assert!(apply::execute_until_error(&mut kernel, &ops).is_err());
     assert_eq!(kernel.done, 2);
     let mut kernel = Failing { at: vec![2, 4], done: 0 };
-    let failure = apply::down(&mut kernel, &ops).unwrap_err();
+    let failure = apply::execute_best_effort(&mut kernel, &ops).unwrap_err();
     assert_eq!(kernel.done, 5);
     assert!(matches!(failure, Error::Teardown { count: 2, .. }), "{failure}");
 }

@@ -20,9 +20,9 @@ use super::replace::replace_if_free;
 
 /// How long ago a directory has to have changed for its stamp to tell that from the next change: file systems count in
 /// ticks of the kernel's clock, and give the number of an inode that is gone to a new one.
-const SETTLED: Duration = Duration::from_millis(100);
+const MIN_STAMP_AGE: Duration = Duration::from_millis(100);
 /// The same where there are only seconds: on ext3, and on ext4 with small inodes.
-const SETTLED_IN_SECONDS: Duration = Duration::from_millis(1100);
+const MIN_STAMP_AGE_COARSE: Duration = Duration::from_millis(1100);
 
 /// What changes in a directory when a file of it comes, goes or is replaced, see [`replace`](super::replace).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,15 +36,15 @@ struct Stamp {
 impl Stamp {
     /// `None` unless the next change would make it another. To be taken before the directory is read: what comes in between is
     /// read again.
-    fn of(parent: impl AsFd, path: &Path) -> Option<Self> {
+    fn read_stable(parent: impl AsFd, path: &Path) -> Option<Self> {
         let found = fstatat(parent, path, AtFlags::empty()).ok()?;
         let stamp = Self { device: found.st_dev, inode: found.st_ino, changed: (found.st_ctime, found.st_ctime_nsec) };
-        stamp.is_settled_at(now()).then_some(stamp)
+        stamp.is_stable_at(now()).then_some(stamp)
     }
 
-    fn is_settled_at(&self, now: Duration) -> bool {
+    fn is_stable_at(&self, now: Duration) -> bool {
         let changed = Duration::new(self.changed.0.try_into().unwrap_or(0), self.changed.1.try_into().unwrap_or(0));
-        let settled = if self.changed.1 == 0 { SETTLED_IN_SECONDS } else { SETTLED };
+        let settled = if self.changed.1 == 0 { MIN_STAMP_AGE_COARSE } else { MIN_STAMP_AGE };
         now.checked_sub(changed).is_some_and(|age| age > settled)
     }
 }
@@ -56,15 +56,15 @@ fn now() -> Duration {
 
 /// When this machine was booted, by its clock as it is set now. Once that was set, it is another time: then the stamp of a
 /// change may be one that there was before.
-fn booted() -> Duration {
+fn boot_time() -> Duration {
     now().saturating_sub(clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default())
 }
 
 /// What is kept of each directory, and whether the next process finds it in a file: see [`Cache::leave`].
-type Known<T> = HashMap<OsString, (Stamp, Arc<T>, bool)>;
+type CacheEntries<T> = HashMap<OsString, (Stamp, Arc<T>, bool)>;
 
-/// That file: the release that wrote it, [`booted`] as it was then, and each directory with its stamp and what it holds.
-type Left<T> = (String, Duration, Vec<(String, u64, u64, (i64, i64), T)>);
+/// That file: the release that wrote it, [`boot_time`] as it was then, and each directory with its stamp and what it holds.
+type SavedCache<T> = (String, Duration, Vec<(String, u64, u64, (i64, i64), T)>);
 
 /// With a number that is changed where what is kept has another form within a release.
 const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), " 2");
@@ -74,7 +74,7 @@ const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), " 2");
 /// What writes into a file that stays is not seen. A file that is replaced as a whole may take the place of a directory.
 #[derive(Debug)]
 pub struct Cache<T> {
-    known: Mutex<Known<T>>,
+    known: Mutex<CacheEntries<T>>,
 }
 
 impl<T> Default for Cache<T> {
@@ -95,9 +95,9 @@ impl<T> Cache<T> {
             return false;
         }
         // One that is damaged, or another release's, is as good as none.
-        if let Ok(Some((release, at, left))) = load::<Left<T>>(file)
+        if let Ok(Some((release, at, left))) = load::<SavedCache<T>>(file)
             && release == RELEASE
-            && at.abs_diff(booted()) < SETTLED
+            && at.abs_diff(boot_time()) < MIN_STAMP_AGE
         {
             known.extend(left.into_iter().map(|(directory, device, inode, changed, value)| {
                 (directory.into(), (Stamp { device, inode, changed }, Arc::new(value), true))
@@ -119,7 +119,7 @@ impl<T> Cache<T> {
         let entries = known.iter().filter_map(|(directory, (stamp, value, _))| {
             Some((directory.to_str()?, stamp.device, stamp.inode, stamp.changed, &**value))
         });
-        if let Ok(text) = serde_json::to_vec(&(RELEASE, booted(), entries.collect::<Vec<_>>())) {
+        if let Ok(text) = serde_json::to_vec(&(RELEASE, boot_time(), entries.collect::<Vec<_>>())) {
             replace_if_free(file, &text).ok();
         }
     }
@@ -131,7 +131,7 @@ impl<T> Cache<T> {
     pub fn get<E>(&self, directory: &Path, read: impl Fn(&Path) -> Result<T, E>) -> Result<Arc<T>, E> {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let mut before = std::mem::take(&mut *known);
-        look(&mut before, &mut known, directory.to_owned(), Stamp::of(AT_FDCWD, directory), &read)
+        reuse_or_read(&mut before, &mut known, directory.to_owned(), Stamp::read_stable(AT_FDCWD, directory), &read)
     }
 
     /// What `read` gives for a directory, one of those that are asked for. What is kept of one that is gone makes room for another
@@ -141,11 +141,11 @@ impl<T> Cache<T> {
     /// Those of `read`.
     pub fn get_one_of_many<E>(&self, directory: &Path, read: impl Fn(&Path) -> Result<T, E>) -> Result<Arc<T>, E> {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut before: Known<T> = known.remove_entry(directory.as_os_str()).into_iter().collect();
+        let mut before: CacheEntries<T> = known.remove_entry(directory.as_os_str()).into_iter().collect();
         if before.is_empty() && known.len() == known.capacity() {
             known.retain(|directory, _| Path::new(directory).exists());
         }
-        look(&mut before, &mut known, directory.to_owned(), Stamp::of(AT_FDCWD, directory), &read)
+        reuse_or_read(&mut before, &mut known, directory.to_owned(), Stamp::read_stable(AT_FDCWD, directory), &read)
     }
 
     /// What `read` gives for each of these directories in `parent`, which have to be all that are asked for.
@@ -160,15 +160,15 @@ impl<T> Cache<T> {
         known.reserve(before.len());
         // To find a name in it takes half as long as to walk the whole path.
         let opened = File::open(parent).ok();
-        let stamp = |name: &String| Stamp::of(opened.as_ref()?, name.as_ref());
-        names.iter().map(|name| look(&mut before, &mut known, parent.join(name), stamp(name), &read)).collect()
+        let stamp = |name: &String| Stamp::read_stable(opened.as_ref()?, name.as_ref());
+        names.iter().map(|name| reuse_or_read(&mut before, &mut known, parent.join(name), stamp(name), &read)).collect()
     }
 }
 
 /// Takes over from `before` what still holds.
-fn look<T, E>(
-    before: &mut Known<T>,
-    known: &mut Known<T>,
+fn reuse_or_read<T, E>(
+    before: &mut CacheEntries<T>,
+    known: &mut CacheEntries<T>,
     directory: PathBuf,
     stamp: Option<Stamp>,
     read: &impl Fn(&Path) -> Result<T, E>,
@@ -206,7 +206,7 @@ mod tests {
                 _ => store(&path(number), &(100 + round), Durability::Volatile).unwrap(),
             }
             if round % 50 == 0 {
-                std::thread::sleep(SETTLED * 2);
+                std::thread::sleep(MIN_STAMP_AGE * 2);
             }
             let one = cache.get_one_of_many(&directories[number % 2], load_all::<u32>).unwrap();
             let found = cache.get_each(root.path(), &names, load_all::<u32>);
@@ -226,7 +226,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let (directory, file) = (root.path().join("a"), root.path().join("left.json"));
         std::fs::create_dir(&directory).unwrap();
-        std::thread::sleep(SETTLED * 2);
+        std::thread::sleep(MIN_STAMP_AGE * 2);
         let reads = std::cell::Cell::new(0);
         let look = || {
             let cache = Cache::<u32>::default();
@@ -237,7 +237,7 @@ mod tests {
             value
         };
         assert_eq!([look(), look(), look()], [0; 3]);
-        let (release, at, entries) = load::<Left<u32>>(&file).unwrap().unwrap();
+        let (release, at, entries) = load::<SavedCache<u32>>(&file).unwrap().unwrap();
         let odd = [
             serde_json::to_vec(&("another", at, &entries)),
             // The clock was set back since.
@@ -258,7 +258,7 @@ mod tests {
     fn a_stamp_in_seconds_may_be_that_of_a_later_change() {
         let is_settled = |nanoseconds, age| {
             let stamp = Stamp { device: 1, inode: 1, changed: (5, nanoseconds) };
-            stamp.is_settled_at(Duration::from_secs(5) + Duration::from_millis(age))
+            stamp.is_stable_at(Duration::from_secs(5) + Duration::from_millis(age))
         };
         assert_eq!([is_settled(1, 50), is_settled(1, 200)], [false, true]);
         assert_eq!([is_settled(0, 200), is_settled(0, 999), is_settled(0, 1200)], [false, false, true]);
@@ -267,7 +267,7 @@ mod tests {
     #[test]
     fn what_has_not_changed_is_read_once_and_what_is_not_asked_for_forgotten() {
         let root = tempfile::tempdir().unwrap();
-        std::thread::sleep(SETTLED * 2);
+        std::thread::sleep(MIN_STAMP_AGE * 2);
         let (cache, reads) = (Cache::default(), std::cell::Cell::new(0));
         let read = |_: &Path| {
             reads.set(reads.get() + 1);
@@ -283,7 +283,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let directories: Vec<PathBuf> = (0..100).map(|number| root.path().join(number.to_string())).collect();
         directories.iter().for_each(|directory| std::fs::create_dir(directory).unwrap());
-        std::thread::sleep(SETTLED * 2);
+        std::thread::sleep(MIN_STAMP_AGE * 2);
         let cache = Cache::default();
         for directory in &directories {
             cache.get_one_of_many(directory, |_| Ok::<_, std::convert::Infallible>(())).unwrap();

@@ -15,7 +15,7 @@ use super::{FileError, LoadError};
 /// # Errors
 /// As [`replace`], or the value has no form in JSON.
 pub fn store<T: Serialize + ?Sized>(path: &Path, value: &T, durability: Durability) -> Result<(), FileError> {
-    replace(path, &text(path, value)?, 0o600, durability)
+    replace(path, &to_json_line(path, value)?, 0o600, durability)
 }
 
 /// As [`store`], also while the disk is full; see [`replace_with_reserve`].
@@ -27,22 +27,32 @@ pub fn store_with_reserve<T: Serialize + ?Sized>(
     value: &T,
     durability: Durability,
 ) -> Result<(), FileError> {
-    replace_with_reserve(path, &text(path, value)?, 0o600, durability)
+    replace_with_reserve(path, &to_json_line(path, value)?, 0o600, durability)
 }
 
 /// As [`store`], unless the file already has this content, so that readers watching for changes have nothing to do.
 ///
 /// # Errors
 /// As [`store`].
-pub fn store_news<T: Serialize + ?Sized>(path: &Path, value: &T, durability: Durability) -> Result<(), FileError> {
-    let text = text(path, value)?;
+pub fn store_if_changed<T: Serialize + ?Sized>(
+    path: &Path,
+    value: &T,
+    durability: Durability,
+) -> Result<(), FileError> {
+    let text = to_json_line(path, value)?;
     match fs::read(path) {
         Ok(known) if known == text => Ok(()),
         _ => replace(path, &text, 0o600, durability),
     }
 }
 
-fn text<T: Serialize + ?Sized>(path: &Path, value: &T) -> Result<Vec<u8>, FileError> {
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `store_if_changed`")]
+pub fn store_news<T: Serialize + ?Sized>(path: &Path, value: &T, durability: Durability) -> Result<(), FileError> {
+    store_if_changed(path, value, durability)
+}
+
+fn to_json_line<T: Serialize + ?Sized>(path: &Path, value: &T) -> Result<Vec<u8>, FileError> {
     let mut text = serde_json::to_vec(value).map_err(io::Error::from).map_err(FileError::context("write", path))?;
     text.push(b'\n');
     Ok(text)
@@ -131,9 +141,9 @@ mod tests {
         store(&path, &[3], Durability::Volatile).unwrap();
         let file = || fs::metadata(&path).unwrap().ino();
         let before = file();
-        store_news(&path, &[3], Durability::Volatile).unwrap();
+        store_if_changed(&path, &[3], Durability::Volatile).unwrap();
         assert_eq!(file(), before);
-        store_news(&path, &[3, 4], Durability::Volatile).unwrap();
+        store_if_changed(&path, &[3, 4], Durability::Volatile).unwrap();
         assert_eq!(load::<Vec<u32>>(&path).unwrap(), Some(vec![3, 4]));
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
         fs::write(&path, "{").unwrap();

@@ -19,7 +19,7 @@ use super::FileError;
 /// Poll interval when waiting for a lock with a timeout: flock(2) has none.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(10);
 /// How often the list of locks is read for a holder: one is passed over where another before it is given back meanwhile.
-const LOOKS: usize = 5;
+const HOLDER_READ_ATTEMPTS: usize = 5;
 
 /// A held lock, given back when dropped (and by the kernel when the process dies).
 #[derive(Debug)]
@@ -76,7 +76,7 @@ impl FileLock {
     pub fn holder(path: &Path) -> Option<u32> {
         let file = fs::metadata(path).ok()?;
         let file = format!("{:02x}:{:02x}:{}", major(file.dev()), minor(file.dev()), file.ino());
-        (0..LOOKS).find_map(|_| holder_of(&file, &fs::read_to_string("/proc/locks").ok()?))
+        (0..HOLDER_READ_ATTEMPTS).find_map(|_| holder_of(&file, &fs::read_to_string("/proc/locks").ok()?))
     }
 
     /// Takes a shared lock, waiting for an [exclusive](Self::exclusive) holder. Creates the file (mode 0600) if needed.

@@ -16,7 +16,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub use cache::Cache;
-pub use json::{load, load_all, store, store_news, store_with_reserve};
+#[allow(deprecated)]
+pub use json::store_news;
+pub use json::{load, load_all, store, store_if_changed, store_with_reserve};
 pub use lock::FileLock;
 pub use replace::{Durability, replace, replace_by, replace_with_reserve, reserve, sync_directory};
 pub use size::{DirectorySize, directory_size};

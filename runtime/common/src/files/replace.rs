@@ -41,7 +41,7 @@ pub fn replace(path: &Path, content: &[u8], mode: u32, durability: Durability) -
 pub(super) fn replace_if_free(path: &Path, content: &[u8]) -> Result<(), FileError> {
     match FileLock::attempt(&temporary_path(path))? {
         Some(guard) => {
-            replace_under(&guard, path, 0o600, Durability::Volatile, |file| write_whole(file, path, content))
+            replace_locked(&guard, path, 0o600, Durability::Volatile, |file| write_whole(file, path, content))
         }
         None => Ok(()),
     }
@@ -114,11 +114,11 @@ fn replace_in_place<E: From<FileError>>(
 ) -> Result<(), E> {
     let temporary = temporary_path(path);
     let guard = FileLock::exclusive(&temporary).map_err(|error| FileError::context("write", path)(error.source))?;
-    replace_under(&guard, path, mode, durability, write)
+    replace_locked(&guard, path, mode, durability, write)
 }
 
 /// The same, for a caller that holds the lock on the temporary file.
-fn replace_under<E: From<FileError>>(
+fn replace_locked<E: From<FileError>>(
     guard: &FileLock,
     path: &Path,
     mode: u32,

@@ -34,8 +34,8 @@ pub fn directory_size(directory: &Path) -> DirectorySize {
     let Ok((top, status)) = top.and_then(|top| fstat(&top).map(|status| (top, status))) else {
         return DirectorySize::default();
     };
-    let mut count = Count { device: status.st_dev, linked: HashSet::new(), size: DirectorySize::default() };
-    count.all_below(&top, status.st_ino);
+    let mut count = SizeCounter { device: status.st_dev, linked: HashSet::new(), size: DirectorySize::default() };
+    count.count_tree(&top, status.st_ino);
     count.size
 }
 
@@ -46,7 +46,7 @@ struct Level {
     waiting: Vec<CString>,
 }
 
-struct Count {
+struct SizeCounter {
     /// The file system that is looked at.
     device: u64,
     /// Files with several names that have been counted.
@@ -54,16 +54,16 @@ struct Count {
     size: DirectorySize,
 }
 
-impl Count {
-    fn all_below(&mut self, top: &OwnedFd, inode: u64) {
-        let mut levels = vec![Level { inode, waiting: self.files_of(top.as_fd()) }];
+impl SizeCounter {
+    fn count_tree(&mut self, top: &OwnedFd, inode: u64) {
+        let mut levels = vec![Level { inode, waiting: self.count_entries(top.as_fd()) }];
         // Below the top.
         let mut current: Option<OwnedFd> = None;
         while let Some(level) = levels.last_mut() {
             let here = current.as_ref().unwrap_or(top).as_fd();
             if let Some(name) = level.waiting.pop() {
                 if let Some((below, inode)) = self.enter(here, &name) {
-                    levels.push(Level { inode, waiting: self.files_of(below.as_fd()) });
+                    levels.push(Level { inode, waiting: self.count_entries(below.as_fd()) });
                     current = Some(below);
                 }
                 continue;
@@ -92,7 +92,7 @@ impl Count {
     }
 
     /// Counts the files in a directory. Returns the names of the directories in it.
-    fn files_of(&mut self, directory: BorrowedFd<'_>) -> Vec<CString> {
+    fn count_entries(&mut self, directory: BorrowedFd<'_>) -> Vec<CString> {
         let mut directories = Vec::new();
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let Ok(mut listing) = Dir::openat(directory, c".", flags, Mode::empty()) else { return directories };
@@ -103,13 +103,13 @@ impl Count {
                 _ if status.st_dev != self.device => {}
                 SFlag::S_IFDIR if matches!(name.to_bytes(), b"." | b"..") => {}
                 SFlag::S_IFDIR => directories.push(name.to_owned()),
-                kind => self.file(&status, kind == SFlag::S_IFREG),
+                kind => self.count_file(&status, kind == SFlag::S_IFREG),
             }
         }
         directories
     }
 
-    fn file(&mut self, status: &FileStat, regular: bool) {
+    fn count_file(&mut self, status: &FileStat, regular: bool) {
         if status.st_nlink > 1 && !self.linked.insert(status.st_ino) {
             return;
         }

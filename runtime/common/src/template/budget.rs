@@ -37,7 +37,7 @@ pub(super) fn count_list(list: &mut ListNode) {
     for node in &mut list.nodes {
         match node {
             Node::Text(text) => {
-                let (pos, pipe) = (text.pos, counted(Expr::String(text.pos, Arc::clone(&text.text))));
+                let (pos, pipe) = (text.pos, counted_pipe(Expr::String(text.pos, Arc::clone(&text.text))));
                 *node = Node::Action(ActionNode { pos, pipe });
             }
             Node::Action(action) => count_pipe(&mut action.pipe),
@@ -62,26 +62,26 @@ fn count_pipe(pipe: &mut PipeNode) {
             if let Expr::Pipe(_, inner) = argument {
                 count_pipe(inner);
             } else if index > usize::from(is_lookup) {
-                *argument = Expr::Pipe(argument.pos(), counted(argument.clone()));
+                *argument = Expr::Pipe(argument.pos(), counted_pipe(argument.clone()));
             }
         }
-        let after = count(command.pos);
+        let after = count_command(command.pos);
         pipe.commands.extend([command, after]);
     }
 }
 
-fn count(pos: Pos) -> CommandNode {
+fn count_command(pos: Pos) -> CommandNode {
     CommandNode { pos, args: vec![Expr::Identifier(pos, COUNT.into())] }
 }
 
-fn counted(expression: Expr) -> PipeNode {
-    let mut command = count(expression.pos());
+fn counted_pipe(expression: Expr) -> PipeNode {
+    let mut command = count_command(expression.pos());
     command.args.push(expression);
     PipeNode { pos: command.pos, decl: Vec::new(), commands: vec![command], is_assign: false }
 }
 
 /// Gives a template a budget in bytes. Functions that can amplify their input are charged before they run.
-pub(super) fn add(template: Template, bytes: usize) -> Template {
+pub(super) fn add_budget(template: Template, bytes: usize) -> Template {
     let spent = Arc::new(AtomicUsize::new(0));
     let spend = move |cost: usize| match cost <= bytes && spent.fetch_add(cost, Ordering::Relaxed) + cost <= bytes {
         true => Ok(()),
@@ -90,7 +90,7 @@ pub(super) fn add(template: Template, bytes: usize) -> Template {
     let (on_index, on_join, on_printf) = (spend.clone(), spend.clone(), spend.clone());
     template
         .func(COUNT, move |items| {
-            spend(STEP + weights(items))?;
+            spend(STEP + total_weight(items))?;
             Ok(items.first().cloned().unwrap_or(Item::Nil))
         })
         .func("index", move |items| {
@@ -112,7 +112,7 @@ pub(super) fn add(template: Template, bytes: usize) -> Template {
             functions::join(items)
         })
         .func("printf", move |items| {
-            on_printf(growth(items))?;
+            on_printf(printf_growth(items))?;
             // Only a template can call the library's own.
             let arguments: Vec<String> = (0..items.len()).map(|at| format!("(index . {at})")).collect();
             let call = format!("{{{{printf {}}}}}", arguments.join(" "));
@@ -121,10 +121,10 @@ pub(super) fn add(template: Template, bytes: usize) -> Template {
 }
 
 /// The most that `printf` adds by widths, and by taking arguments again.
-fn growth(items: &[Item]) -> usize {
+fn printf_growth(items: &[Item]) -> usize {
     let [Item::String(format), arguments @ ..] = items else { return 0 };
     // With the format, in which the library looks for the end of each bracket.
-    let again = weights(items);
+    let again = total_weight(items);
     let given = arguments.iter().filter_map(Item::as_int).map(i64::unsigned_abs).max().unwrap_or(0);
     let given = usize::try_from(given).unwrap_or(WIDTH_MAX);
     let of_verb = |rest: &str| {
@@ -137,14 +137,14 @@ fn growth(items: &[Item]) -> usize {
     format.split('%').skip(1).map(of_verb).fold(0, usize::saturating_add)
 }
 
-fn weights(items: &[Item]) -> usize {
+fn total_weight(items: &[Item]) -> usize {
     items.iter().map(weight).sum()
 }
 
 fn weight(item: &Item) -> usize {
     let held: usize = match item {
         Item::String(text) => text.len(),
-        Item::List(items) => weights(items),
+        Item::List(items) => total_weight(items),
         Item::Map(fields) => fields.iter().map(|(name, field)| name.len() + weight(field)).sum(),
         _ => 0,
     };

@@ -29,7 +29,7 @@ const MAPS: [&str; 15] = [
 
 /// What becomes of the value that is looked up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Use {
+enum LookupUse {
     /// It is printed.
     Print,
     /// It decides what is printed.
@@ -47,12 +47,12 @@ pub(super) struct Fields {
     data: Data,
     /// Functions that only this template has.
     own: Vec<&'static str>,
-    sites: Vec<Site>,
+    sites: Vec<LookupSite>,
 }
 
-struct Site {
+struct LookupSite {
     data: Data,
-    used: Use,
+    used: LookupUse,
     place: String,
     path: Vec<String>,
 }
@@ -67,67 +67,67 @@ impl Fields {
     /// Gives the template the functions that were named in its trees.
     pub(super) fn add(self, template: Template) -> Template {
         self.sites.into_iter().enumerate().fold(template, |template, (index, site)| {
-            template.func(&name_of(index), move |arguments| site.find(arguments))
+            template.func(&site_function_name(index), move |arguments| site.find(arguments))
         })
     }
 
     /// Turns the lookups of a tree to calls; refuses functions that are not there.
-    pub(super) fn list(&mut self, list: &mut ListNode) -> std::result::Result<(), String> {
+    pub(super) fn rewrite_list(&mut self, list: &mut ListNode) -> std::result::Result<(), String> {
         for node in &mut list.nodes {
             match node {
-                Node::List(list) => self.list(list)?,
+                Node::List(list) => self.rewrite_list(list)?,
                 Node::Action(action) => {
                     let pipe = &mut action.pipe;
                     let alone = pipe.decl.is_empty() && pipe.commands.len() == 1;
-                    self.pipe(pipe, if alone { Use::Print } else { Use::Argument })?;
+                    self.rewrite_pipe(pipe, if alone { LookupUse::Print } else { LookupUse::Argument })?;
                 }
                 Node::If(branch) | Node::With(branch) | Node::Range(branch) => {
-                    self.pipe(&mut branch.pipe, Use::Test)?;
-                    self.list(&mut branch.body)?;
+                    self.rewrite_pipe(&mut branch.pipe, LookupUse::Test)?;
+                    self.rewrite_list(&mut branch.body)?;
                     if let Some(otherwise) = &mut branch.else_body {
-                        self.list(otherwise)?;
+                        self.rewrite_list(otherwise)?;
                     }
                 }
                 Node::Template(call) => {
                     if let Some(pipe) = &mut call.pipe {
-                        self.pipe(pipe, Use::Argument)?;
+                        self.rewrite_pipe(pipe, LookupUse::Argument)?;
                     }
                 }
-                Node::Define(define) => self.list(&mut define.body)?,
+                Node::Define(define) => self.rewrite_list(&mut define.body)?,
                 Node::Text(_) | Node::Break(_) | Node::Continue(_) => {}
             }
         }
         Ok(())
     }
 
-    fn pipe(&mut self, pipe: &mut PipeNode, used: Use) -> std::result::Result<(), String> {
+    fn rewrite_pipe(&mut self, pipe: &mut PipeNode, used: LookupUse) -> std::result::Result<(), String> {
         for command in &mut pipe.commands {
-            self.command(command, used)?;
+            self.rewrite_command(command, used)?;
         }
         Ok(())
     }
 
-    fn command(&mut self, command: &mut CommandNode, used: Use) -> std::result::Result<(), String> {
+    fn rewrite_command(&mut self, command: &mut CommandNode, used: LookupUse) -> std::result::Result<(), String> {
         let argument = match command.args.first() {
-            _ if used == Use::Test => Use::Test,
-            Some(Expr::Identifier(_, name)) if name.as_str() == "printf" => Use::Format,
-            _ => Use::Argument,
+            _ if used == LookupUse::Test => LookupUse::Test,
+            Some(Expr::Identifier(_, name)) if name.as_str() == "printf" => LookupUse::Format,
+            _ => LookupUse::Argument,
         };
         for (index, expression) in command.args.iter_mut().enumerate() {
             if index > 0 {
-                self.expression(expression, argument)?;
+                self.rewrite_expression(expression, argument)?;
             }
         }
         let Some(first) = command.args.first_mut() else { return Ok(()) };
-        if let Some(mut call) = self.call(first, used)? {
+        if let Some(mut call) = self.lookup_call(first, used)? {
             call.extend(command.args.drain(1..));
             command.args = call;
         }
         Ok(())
     }
 
-    fn expression(&mut self, expression: &mut Expr, used: Use) -> std::result::Result<(), String> {
-        if let Some(args) = self.call(expression, used)? {
+    fn rewrite_expression(&mut self, expression: &mut Expr, used: LookupUse) -> std::result::Result<(), String> {
+        if let Some(args) = self.lookup_call(expression, used)? {
             let pos = expression.pos();
             let commands = vec![CommandNode { pos, args }];
             *expression = Expr::Pipe(pos, PipeNode { pos, decl: Vec::new(), commands, is_assign: false });
@@ -136,19 +136,23 @@ impl Fields {
     }
 
     /// The call in the place of a lookup: the function and what it looks in.
-    fn call(&mut self, expression: &mut Expr, used: Use) -> std::result::Result<Option<Vec<Expr>>, String> {
-        let argument = if used == Use::Test { Use::Test } else { Use::Argument };
+    fn lookup_call(
+        &mut self,
+        expression: &mut Expr,
+        used: LookupUse,
+    ) -> std::result::Result<Option<Vec<Expr>>, String> {
+        let argument = if used == LookupUse::Test { LookupUse::Test } else { LookupUse::Argument };
         let (pos, shown, path, receiver) = match expression {
             Expr::Field(pos, path) => (*pos, String::new(), path, Expr::Dot(*pos)),
             Expr::Variable(pos, name, path) if !path.is_empty() => {
                 (*pos, name.to_string(), path, Expr::Variable(*pos, name.clone(), Vec::new()))
             }
             Expr::Chain(pos, inner, path) => {
-                self.expression(inner, Use::Argument)?;
+                self.rewrite_expression(inner, LookupUse::Argument)?;
                 (*pos, "(...)".to_owned(), path, (**inner).clone())
             }
             Expr::Pipe(_, pipe) => {
-                self.pipe(pipe, argument)?;
+                self.rewrite_pipe(pipe, argument)?;
                 return Ok(None);
             }
             Expr::Identifier(pos, name)
@@ -163,14 +167,14 @@ impl Fields {
             _ => return Ok(None),
         };
         let path: Vec<String> = path.iter().map(ToString::to_string).collect();
-        let place = self.place(pos, &shown, &path);
-        let function = Expr::Identifier(pos, name_of(self.sites.len()).into());
-        self.sites.push(Site { data: self.data, used, place, path });
+        let place = self.error_position(pos, &shown, &path);
+        let function = Expr::Identifier(pos, site_function_name(self.sites.len()).into());
+        self.sites.push(LookupSite { data: self.data, used, place, path });
         Ok(Some(vec![function, receiver]))
     }
 
     /// Go counts columns from 0, and has a chain of fields stand where its second link does.
-    fn place(&self, pos: Pos, shown: &str, path: &[String]) -> String {
+    fn error_position(&self, pos: Pos, shown: &str, path: &[String]) -> String {
         let before = &self.lines[..self.lines.partition_point(|start| *start <= pos.offset)];
         let link = match path {
             [first, _, ..] if shown.is_empty() => first.len() + 1,
@@ -183,11 +187,11 @@ impl Fields {
 }
 
 /// No template can name it itself.
-fn name_of(index: usize) -> String {
+fn site_function_name(index: usize) -> String {
     format!(".{index}")
 }
 
-impl Site {
+impl LookupSite {
     fn find(&self, arguments: &[Item]) -> Result<Item> {
         let [receiver, arguments @ ..] = arguments else { return Ok(Item::Nil) };
         let mut found = receiver.clone();
@@ -210,7 +214,7 @@ impl Site {
                 Some(field) => field.clone(),
                 None => {
                     let parent = index.checked_sub(1).and_then(|before| self.path.get(before));
-                    self.absent(&found, name, parent.map(String::as_str), last)?
+                    self.missing_field_value(&found, name, parent.map(String::as_str), last)?
                 }
             };
         }
@@ -219,21 +223,25 @@ impl Site {
                 let name = self.path.last().map_or("", String::as_str);
                 self.fail(&format!("{name} is not a method but has arguments"))
             }
-            Item::Nil if self.used == Use::Print => Ok(zero::printed(self.path.last().map_or("", String::as_str))),
-            Item::String(text) if self.used == Use::Format && self.path == ["Spec", "Data"] => self.content(&text),
+            Item::Nil if self.used == LookupUse::Print => {
+                Ok(zero::printed_null(self.path.last().map_or("", String::as_str)))
+            }
+            Item::String(text) if self.used == LookupUse::Format && self.path == ["Spec", "Data"] => {
+                self.decode_config_data(&text)
+            }
             found => Ok(found),
         }
     }
 
     /// What a config holds: bytes in docker's type, and base64 only in its JSON.
-    fn content(&self, encoded: &str) -> Result<Item> {
+    fn decode_config_data(&self, encoded: &str) -> Result<Item> {
         match BASE64_STANDARD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok()) {
             Some(text) => Ok(Item::String(text.into())),
             None => self.fail("the data is not UTF-8 text: use json to get it as base64"),
         }
     }
 
-    fn absent(&self, map: &Item, name: &str, parent: Option<&str>, last: bool) -> Result<Item> {
+    fn missing_field_value(&self, map: &Item, name: &str, parent: Option<&str>, last: bool) -> Result<Item> {
         let missing = || self.fail(&format!("map has no entry for key {name:?}"));
         if self.data == Data::Headers {
             return Ok(Item::String("<no value>".into()));
@@ -245,11 +253,11 @@ impl Site {
             return self.fail(&format!("can't evaluate field {name} in type interface {{}}"));
         }
         if parent.is_some_and(|parent| MAPS.contains(&parent)) {
-            return Ok(if self.used == Use::Print { Item::String("<no value>".into()) } else { Item::Nil });
+            return Ok(if self.used == LookupUse::Print { Item::String("<no value>".into()) } else { Item::Nil });
         }
-        match zero::of(map, name, self.used == Use::Print) {
+        match zero::zero_value(map, name, self.used == LookupUse::Print) {
             Some(item) => Ok(item),
-            None if self.used == Use::Test => Ok(Item::Nil),
+            None if self.used == LookupUse::Test => Ok(Item::Nil),
             None => missing(),
         }
     }

@@ -31,7 +31,7 @@ pub(super) fn add(template: Template, data: Data) -> Template {
         ("truncate", truncate),
     ];
     functions.into_iter().fold(template, |template, (name, function)| match data {
-        Data::Headers if !matches!(name, "index" | "len" | "pad") => template.func(name, same),
+        Data::Headers if !matches!(name, "index" | "len" | "pad") => template.func(name, identity),
         _ => template.func(name, function),
     })
 }
@@ -57,7 +57,7 @@ pub(super) fn lookup(lookup: Lookup) -> impl Fn(&[Item]) -> Result<Item> + Send 
 /// The column's header of one label: the last part of its name.
 pub(super) fn label_header() -> Item {
     Item::Function(std::sync::Arc::new(|arguments| {
-        let name = text(arguments, 0)?;
+        let name = string_argument(arguments, 0)?;
         Ok(string(name.rsplit('.').next().unwrap_or_default().replace(['-', '_'], " ")))
     }))
 }
@@ -67,7 +67,7 @@ pub(super) fn fail<T>(words: String) -> Result<T> {
     Err(TemplateError::Exec(words))
 }
 
-fn value(item: &Item) -> Value {
+fn item_to_json(item: &Item) -> Value {
     match item {
         Item::Nil | Item::Function(_) => Value::Null,
         Item::Bool(flag) => Value::Bool(*flag),
@@ -75,10 +75,10 @@ fn value(item: &Item) -> Value {
         Item::Uint(number) => Value::from(*number),
         Item::Float(number) => Value::from(*number),
         Item::String(text) => Value::from(&**text),
-        Item::List(items) => Value::Array(items.iter().map(value).collect()),
+        Item::List(items) => Value::Array(items.iter().map(item_to_json).collect()),
         Item::Map(fields) => {
             let data = fields.iter().filter(|(_, field)| !matches!(field, Item::Function(_)));
-            Value::Object(data.map(|(name, field)| (name.to_string(), value(field))).collect())
+            Value::Object(data.map(|(name, field)| (name.to_string(), item_to_json(field))).collect())
         }
     }
 }
@@ -91,18 +91,18 @@ fn argument(items: &[Item], index: usize) -> Result<&Item> {
     items.get(index).map_or_else(|| fail("too few arguments".to_owned()), Ok)
 }
 
-fn text(items: &[Item], index: usize) -> Result<String> {
+fn string_argument(items: &[Item], index: usize) -> Result<String> {
     argument(items, index).map(ToString::to_string)
 }
 
-fn number(items: &[Item], index: usize) -> Result<usize> {
+fn number_argument(items: &[Item], index: usize) -> Result<usize> {
     match argument(items, index)? {
         Item::Int(number) if (0..=PAD_MAX).contains(number) => Ok(usize::try_from(*number).unwrap_or_default()),
         other => fail(format!("expected a number from 0 to {PAD_MAX}, got {other}")),
     }
 }
 
-fn same(items: &[Item]) -> Result<Item> {
+fn identity(items: &[Item]) -> Result<Item> {
     argument(items, 0).cloned()
 }
 
@@ -140,12 +140,12 @@ fn len(items: &[Item]) -> Result<Item> {
 }
 
 fn json(items: &[Item]) -> Result<Item> {
-    Ok(string(value(argument(items, 0)?).to_string()))
+    Ok(string(item_to_json(argument(items, 0)?).to_string()))
 }
 
 /// The words of a list with a text between them.
 pub(super) fn join(items: &[Item]) -> Result<Item> {
-    let separator = text(items, 1)?;
+    let separator = string_argument(items, 1)?;
     let Item::List(words) = argument(items, 0)? else {
         return Ok(Item::String("".into()));
     };
@@ -154,7 +154,7 @@ pub(super) fn join(items: &[Item]) -> Result<Item> {
 }
 
 fn split(items: &[Item]) -> Result<Item> {
-    let (whole, separator) = (text(items, 0)?, text(items, 1)?);
+    let (whole, separator) = (string_argument(items, 0)?, string_argument(items, 1)?);
     if separator.is_empty() {
         return Ok(Item::List(whole.chars().map(|letter| string(letter.to_string())).collect()));
     }
@@ -162,17 +162,17 @@ fn split(items: &[Item]) -> Result<Item> {
 }
 
 fn lower(items: &[Item]) -> Result<Item> {
-    Ok(string(text(items, 0)?.to_lowercase()))
+    Ok(string(string_argument(items, 0)?.to_lowercase()))
 }
 
 fn upper(items: &[Item]) -> Result<Item> {
-    Ok(string(text(items, 0)?.to_uppercase()))
+    Ok(string(string_argument(items, 0)?.to_uppercase()))
 }
 
 fn title(items: &[Item]) -> Result<Item> {
     let mut titled = String::new();
     let mut start = true;
-    for character in text(items, 0)?.chars() {
+    for character in string_argument(items, 0)?.chars() {
         if start {
             titled.extend(character.to_uppercase());
         } else {
@@ -184,15 +184,15 @@ fn title(items: &[Item]) -> Result<Item> {
 }
 
 fn pad(items: &[Item]) -> Result<Item> {
-    let whole = text(items, 0)?;
+    let whole = string_argument(items, 0)?;
     if whole.is_empty() {
         return Ok(string(whole));
     }
-    let (before, after) = (number(items, 1)?, number(items, 2)?);
+    let (before, after) = (number_argument(items, 1)?, number_argument(items, 2)?);
     Ok(string(format!("{}{whole}{}", " ".repeat(before), " ".repeat(after))))
 }
 
 fn truncate(items: &[Item]) -> Result<Item> {
-    let limit = number(items, 1)?;
-    Ok(string(text(items, 0)?.chars().take(limit).collect()))
+    let limit = number_argument(items, 1)?;
+    Ok(string(string_argument(items, 0)?.chars().take(limit).collect()))
 }

@@ -38,12 +38,12 @@ pub struct Compiled(Template);
 
 /// Reads a template; `\\t` and `\\n` written out are what they stand for, as docker's client has it.
 pub fn compile(text: &str, data: Data) -> Result<Compiled, String> {
-    read(&text.replace("\\t", "\t").replace("\\n", "\n"), data, Vec::new(), None)
+    parse_template(&text.replace("\\t", "\t").replace("\\n", "\n"), data, Vec::new(), None)
 }
 
 /// Reads the template of a setting as it is, to be rendered once: what it costs in all is bounded.
 pub fn compile_verbatim(text: &str) -> Result<Compiled, String> {
-    read(text, Data::Object, Vec::new(), Some(SETTING_BYTES))
+    parse_template(text, Data::Object, Vec::new(), Some(SETTING_BYTES))
 }
 
 /// What a template can call beside the functions that all have: a text for a text, or why there is none.
@@ -51,31 +51,32 @@ pub type Lookup = Box<dyn Fn(&str) -> Result<String, String> + Send + Sync>;
 
 /// As [`compile_verbatim`], of a file: it may cost more, and can call these, too.
 pub fn compile_with(text: &str, lookups: Vec<(&'static str, Lookup)>) -> Result<Compiled, String> {
-    read(text, Data::Object, lookups, Some(FILE_BYTES))
+    parse_template(text, Data::Object, lookups, Some(FILE_BYTES))
 }
 
-fn read(
+fn parse_template(
     text: &str,
     data: Data,
     lookups: Vec<(&'static str, Lookup)>,
     bytes: Option<usize>,
 ) -> Result<Compiled, String> {
-    budget::check_depth(text).map_err(|failure| said(&failure))?;
-    let (mut tree, defines) =
-        Parser::with_name(Some(""), text, "{{", "}}").and_then(Parser::parse).map_err(|failure| said(&failure))?;
+    budget::check_depth(text).map_err(|failure| error_message(&failure))?;
+    let (mut tree, defines) = Parser::with_name(Some(""), text, "{{", "}}")
+        .and_then(Parser::parse)
+        .map_err(|failure| error_message(&failure))?;
     let names = lookups.iter().map(|(name, _)| *name).collect();
     let mut fields = fields::Fields::new(text, data, names);
-    fields.list(&mut tree)?;
+    fields.rewrite_list(&mut tree)?;
     let mut template = functions::add(Template::new(""), data);
     for (name, lookup) in lookups {
         template = template.func(name, functions::lookup(lookup));
     }
     if let Some(bytes) = bytes {
         budget::count_list(&mut tree);
-        template = budget::add(template, bytes);
+        template = budget::add_budget(template, bytes);
     }
     for mut define in defines {
-        fields.list(&mut define.body)?;
+        fields.rewrite_list(&mut define.body)?;
         if bytes.is_some() {
             budget::count_list(&mut define.body);
         }
@@ -85,7 +86,7 @@ fn read(
     Ok(Compiled(fields.add(template)))
 }
 
-fn said(failure: &TemplateError) -> String {
+fn error_message(failure: &TemplateError) -> String {
     let text = match failure {
         TemplateError::Exec(text) => text.clone(),
         other => other.to_string(),
@@ -99,12 +100,12 @@ fn said(failure: &TemplateError) -> String {
 impl Compiled {
     /// What it makes of an object.
     pub fn render(&self, data: &Value) -> Result<String, String> {
-        self.execute(&item(data))
+        self.execute(&json_to_item(data))
     }
 
     /// What it makes of a list's row.
     pub fn render_row(&self, row: &Value) -> Result<String, String> {
-        let mut data = item(row);
+        let mut data = json_to_item(row);
         if let Item::Map(fields) = &mut data
             && let Some(label) = Arc::make_mut(fields).get_mut(METHOD)
         {
@@ -115,7 +116,7 @@ impl Compiled {
 
     /// What it makes of a list's headers.
     pub fn render_headers(&self, headers: &Value) -> Result<String, String> {
-        let mut data = item(headers);
+        let mut data = json_to_item(headers);
         if let Item::Map(fields) = &mut data {
             Arc::make_mut(fields).insert(METHOD.into(), functions::label_header());
         }
@@ -123,11 +124,11 @@ impl Compiled {
     }
 
     fn execute(&self, data: &Item) -> Result<String, String> {
-        self.0.execute_template_to_string("", data).map_err(|failure| said(&failure))
+        self.0.execute_template_to_string("", data).map_err(|failure| error_message(&failure))
     }
 }
 
-fn item(value: &Value) -> Item {
+fn json_to_item(value: &Value) -> Item {
     match value {
         Value::Null => Item::Nil,
         Value::Bool(flag) => Item::Bool(*flag),
@@ -137,10 +138,10 @@ fn item(value: &Value) -> Item {
             (.., float) => Item::Float(float.unwrap_or(0.0)),
         },
         Value::String(text) => Item::String(text.as_str().into()),
-        Value::Array(items) => Item::List(items.iter().map(item).collect()),
-        Value::Object(fields) => {
-            Item::Map(Arc::new(fields.iter().map(|(name, field)| (name.as_str().into(), item(field))).collect()))
-        }
+        Value::Array(items) => Item::List(items.iter().map(json_to_item).collect()),
+        Value::Object(fields) => Item::Map(Arc::new(
+            fields.iter().map(|(name, field)| (name.as_str().into(), json_to_item(field))).collect(),
+        )),
     }
 }
 

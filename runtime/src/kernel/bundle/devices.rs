@@ -45,19 +45,19 @@ fn default_nodes() -> impl Iterator<Item = Node> {
 
 /// Makes the nodes that are asked for, those that every container has, and the links beside them. In a user namespace no
 /// nodes can be made: there, the host's own are shown. The caller's mask has to be empty.
-pub(super) fn make(root: &Root, wanted: &[Node], in_user_namespace: bool) -> Result<(), ProcessError> {
+pub(super) fn create_devices(root: &Root, wanted: &[Node], in_user_namespace: bool) -> Result<(), ProcessError> {
     let others = default_nodes().filter(|node| !wanted.iter().any(|wanted| wanted.path == node.path));
     for node in wanted.iter().cloned().chain(others) {
         let made = match in_user_namespace {
-            true => show(root, &node),
-            false => make_node(root, &node),
+            true => bind_host_node(root, &node),
+            false => create_node(root, &node),
         };
         made.map_err(|error| setup_error(&format!("cannot create the device {}", node.path), error))?;
     }
-    link(root).map_err(|error| setup_error("cannot create the links in /dev", error))
+    create_dev_symlinks(root).map_err(|error| setup_error("cannot create the links in /dev", error))
 }
 
-fn make_node(root: &Root, node: &Node) -> io::Result<()> {
+fn create_node(root: &Root, node: &Node) -> io::Result<()> {
     let (directory, name) = node.path.rsplit_once('/').ok_or(io::ErrorKind::InvalidInput)?;
     let directory = root.walk(directory, Links::Follow, Missing::MakeDirectory)?;
     let mode = Mode::from_bits_truncate(node.mode);
@@ -71,13 +71,13 @@ fn make_node(root: &Root, node: &Node) -> io::Result<()> {
     Ok(fchownat(&directory, name, owner.0, owner.1, AtFlags::AT_SYMLINK_NOFOLLOW)?)
 }
 
-fn show(root: &Root, node: &Node) -> io::Result<()> {
+fn bind_host_node(root: &Root, node: &Node) -> io::Result<()> {
     let target = find_target(root, &node.path, Links::Follow, Missing::MakeFile)?;
     let target = descriptor_path(&target);
     Ok(mount(Some(node.path.as_str()), target.as_str(), None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
 }
 
-fn link(root: &Root) -> io::Result<()> {
+fn create_dev_symlinks(root: &Root) -> io::Result<()> {
     let directory: OwnedFd = root.walk("/dev", Links::Follow, Missing::MakeDirectory)?;
     match unlinkat(&directory, "ptmx", UnlinkatFlags::NoRemoveDir) {
         Ok(()) | Err(Errno::ENOENT) => {}

@@ -15,11 +15,11 @@ use nix::sys::stat::Mode;
 use super::super::cgroup::{self, Paths};
 use super::super::error::{KernelError, ProcessError, Result};
 use super::super::inherited;
-use super::super::status::{Message, Step, ask, tell};
+use super::super::status::{Message, Step, report_step_and_wait, send_message};
 use super::super::sys;
 use super::super::sys::Fork;
-use super::start_barrier::Gate;
-use super::{Bundle, Mount, What, first_process};
+use super::start_barrier::StartBarrier;
+use super::{Bundle, Mount, MountSourceKind, first_process};
 use crate::kernel::pre_exec;
 use crate::kernel::pre_exec::setup_error;
 use crate::kernel::sys::mount_api;
@@ -28,7 +28,7 @@ use crate::kernel::sys::mount_api;
 pub(crate) const CLONE_NEWTIME: CloneFlags = CloneFlags::from_bits_retain(libc::CLONE_NEWTIME);
 
 /// Resources that must be opened with full privileges on the host.
-pub(super) struct Entry {
+pub(super) struct HostHandles {
     pub(super) cgroups: Paths,
     handles: Vec<OwnedFd>,
     /// Existing namespaces to join, the user namespace last: a process in that one can no longer join the host's.
@@ -39,7 +39,7 @@ pub(super) struct Entry {
     pub(super) copies: Vec<Option<OwnedFd>>,
 }
 
-impl Entry {
+impl HostHandles {
     pub(super) fn open(bundle: &Bundle, copies: Option<Vec<Option<OwnedFd>>>) -> Result<Self> {
         let cgroups = Paths::find(&bundle.cgroup)?;
         let opened = |path: &Path| {
@@ -59,7 +59,7 @@ impl Entry {
             None => Some(opened(Path::new("/proc/self/ns/mnt"))?),
         };
         joined.sort_by_key(|(kind, ..)| *kind == CloneFlags::CLONE_NEWUSER);
-        let copy = |mount: &Mount| copy(bundle, &mount.what, mount.options.bind, mount.options.maps_ids);
+        let copy = |mount: &Mount| clone_bind_source(bundle, &mount.what, mount.options.bind, mount.options.maps_ids);
         let copies = match copies {
             Some(copies) => copies,
             None => bundle.mounts.iter().map(copy).collect::<Result<_>>()?,
@@ -75,14 +75,19 @@ fn file_error(action: &'static str, path: &Path, source: io::Error) -> KernelErr
 
 /// A bind mount's source, where the first process may not do it: for other ids, and where it is in a user namespace, since its
 /// root may not even look into root's directories.
-fn copy(bundle: &Bundle, what: &What, bind: Option<bool>, maps_ids: Option<bool>) -> Result<Option<OwnedFd>> {
-    let What::Bind { source, ids } = what else { return Ok(None) };
+fn clone_bind_source(
+    bundle: &Bundle,
+    what: &MountSourceKind,
+    bind: Option<bool>,
+    maps_ids: Option<bool>,
+) -> Result<Option<OwnedFd>> {
+    let MountSourceKind::Bind { source, ids } = what else { return Ok(None) };
     if ids.is_none() && bundle.namespace(CloneFlags::CLONE_NEWUSER).is_none() {
         return Ok(None);
     }
     let path =
         CString::new(source.as_os_str().as_bytes()).map_err(|error| file_error("mount", source, error.into()))?;
-    let tree = match mount_api::copy_mounts(&path, bind == Some(true)) {
+    let tree = match mount_api::clone_tree(&path, bind == Some(true)) {
         // Before Linux 5.2. It is tried by its path, which may do.
         Err(error) if error.raw_os_error() == Some(libc::ENOSYS) && ids.is_none() => return Ok(None),
         Err(error) => return Err(KernelError::MountSource { path: source.clone(), source: error }),
@@ -91,7 +96,12 @@ fn copy(bundle: &Bundle, what: &What, bind: Option<bool>, maps_ids: Option<bool>
     if let Some(ids) = ids {
         let map = || -> io::Result<()> {
             let users = ids.namespace()?;
-            mount_api::change(tree.as_fd(), maps_ids == Some(true), (libc::MOUNT_ATTR_IDMAP, 0), Some(users.as_fd()))
+            mount_api::set_attributes(
+                tree.as_fd(),
+                maps_ids == Some(true),
+                (libc::MOUNT_ATTR_IDMAP, 0),
+                Some(users.as_fd()),
+            )
         };
         map().map_err(|error| file_error("map the ids of", source, error))?;
     }
@@ -99,7 +109,12 @@ fn copy(bundle: &Bundle, what: &What, bind: Option<bool>, maps_ids: Option<bool>
 }
 
 /// Joins and makes everything, and leaves the first process there. A child of the caller of [`super::launch`] runs it.
-pub(super) fn run(bundle: &Bundle, entry: &Entry, gate: &Gate, channel: &OwnedFd) -> Result<(), ProcessError> {
+pub(super) fn run(
+    bundle: &Bundle,
+    entry: &HostHandles,
+    gate: &StartBarrier,
+    channel: &OwnedFd,
+) -> Result<(), ProcessError> {
     let failed = |what: String| move |error: nix::Error| setup_error(&what, error.desc());
     cgroup::join(&entry.handles).map_err(|error| setup_error("cannot join the cgroups", error))?;
     // Here /proc is the host's still, and so are this process' rights.
@@ -119,35 +134,35 @@ pub(super) fn run(bundle: &Bundle, entry: &Entry, gate: &Gate, channel: &OwnedFd
     for (kind, name, fd) in &entry.joined {
         setns(fd, *kind).map_err(failed(format!("cannot join the {name} namespace")))?;
     }
-    enter_users(bundle, channel)?;
+    enter_user_namespace(bundle, channel)?;
     let later = CloneFlags::CLONE_NEWUSER | CLONE_NEWTIME;
     let new = bundle.namespaces.iter().filter(|namespace| namespace.path.is_none() && !later.contains(namespace.kind));
     let new = new.fold(CloneFlags::CLONE_NEWNS, |flags, namespace| flags | namespace.kind);
     unshare(new).map_err(failed("cannot create the namespaces".to_owned()))?;
     // Engines set up all other interfaces, and leave the loopback to the runtime that creates the namespace.
     if new.contains(CloneFlags::CLONE_NEWNET) {
-        sys::raise_loopback().map_err(|error| setup_error("cannot bring up the loopback interface", error))?;
+        sys::set_loopback_up().map_err(|error| setup_error("cannot bring up the loopback interface", error))?;
     }
     match sys::fork_sibling().map_err(|error| setup_error("clone", error))? {
         Fork::Parent(pid) => {
-            tell(channel.as_fd(), &Message::Pid(pid), None);
+            send_message(channel.as_fd(), &Message::Pid(pid), None);
             Ok(())
         }
         Fork::Child => {
             let error = first_process::run(bundle, entry, gate, channel);
-            tell(channel.as_fd(), &Message::Failed(error), None);
+            send_message(channel.as_fd(), &Message::Failed(error), None);
             sys::exit_now(1)
         }
     }
 }
 
 /// Makes a user namespace, if there is to be a new one, and becomes root in the one that this process is in then.
-fn enter_users(bundle: &Bundle, channel: &OwnedFd) -> Result<(), ProcessError> {
+fn enter_user_namespace(bundle: &Bundle, channel: &OwnedFd) -> Result<(), ProcessError> {
     let Some(users) = bundle.namespace(CloneFlags::CLONE_NEWUSER) else { return Ok(()) };
     if users.path.is_none() {
         unshare(CloneFlags::CLONE_NEWUSER)
             .map_err(|error| setup_error("cannot create a user namespace", error.desc()))?;
-        ask(channel.as_fd(), Step::Users)
+        report_step_and_wait(channel.as_fd(), Step::Users)
             .map_err(|error| setup_error("the ID mappings of the user namespace were not written", error))?;
     }
     sys::set_user(0, 0, Some(&[])).map_err(|error| setup_error("cannot become root in the user namespace", error))

@@ -11,85 +11,90 @@ use nix::unistd::{getpid, sethostname, setsid};
 
 use super::super::error::ProcessError;
 use super::super::mounts::make_working_directory;
-use super::super::status::{Message, Step, ask, tell};
+use super::super::status::{Message, Step, report_step_and_wait, send_message};
 use super::super::sys::schedule::join_new_keyring;
 use super::super::{init, pty, sys, user};
-use super::enter::Entry;
-use super::hooks::{self, Surroundings};
-use super::start_barrier::Gate;
-use super::tree::{self, Tree};
+use super::enter::HostHandles;
+use super::hooks::{self, HookEnvironment};
+use super::start_barrier::StartBarrier;
+use super::tree::{self, RootfsBuilder};
 use super::{Bundle, devices};
 use crate::kernel::post_pivot::{make_read_only, mask, set_sysctl};
 use crate::kernel::pre_exec;
 use crate::kernel::pre_exec::setup_error;
 
 /// Its whole way. Returns only the reason why the program does not run.
-pub(super) fn run(bundle: &Bundle, entry: &Entry, gate: &Gate, channel: &OwnedFd) -> ProcessError {
-    let environment = match settle(bundle, entry, gate, channel) {
+pub(super) fn run(bundle: &Bundle, entry: &HostHandles, gate: &StartBarrier, channel: &OwnedFd) -> ProcessError {
+    let environment = match set_up_container(bundle, entry, gate, channel) {
         Ok(environment) => environment,
         Err(error) => return error,
     };
-    if let Err(error) = ask(channel.as_fd(), Step::Ready) {
+    if let Err(error) = report_step_and_wait(channel.as_fd(), Step::Ready) {
         return setup_error("the process creating the container has exited", error);
     }
     // From here on, errors go through the start barrier to the process that starts the container.
-    let error = match start(bundle, gate, environment) {
+    let error = match wait_for_start(bundle, gate, environment) {
         Ok(environment) => {
-            gate.leave();
+            gate.report_exec();
             if bundle.init {
                 // By then, the channel may have the place of one of the gate's files.
                 let error = init::execute(&bundle.plan.arguments, &environment, channel.as_fd());
-                tell(channel.as_fd(), &Message::Failed(error), None);
+                send_message(channel.as_fd(), &Message::Failed(error), None);
                 sys::exit_now(1)
             }
             pre_exec::execute(&bundle.plan.arguments, &environment)
         }
         Err(error) => error,
     };
-    gate.refuse(&error);
+    gate.report_error(&error);
     sys::exit_now(1)
 }
 
 /// Everything but the program; the result is its environment.
-fn settle(bundle: &Bundle, entry: &Entry, gate: &Gate, channel: &OwnedFd) -> Result<Vec<CString>, ProcessError> {
+fn set_up_container(
+    bundle: &Bundle,
+    entry: &HostHandles,
+    gate: &StartBarrier,
+    channel: &OwnedFd,
+) -> Result<Vec<CString>, ProcessError> {
     setsid().map_err(|error| setup_error("setsid", error))?;
     if !bundle.keeps_keyring {
         new_keyring(&bundle.id)?;
     }
-    set_names(bundle)?;
+    set_uts_names(bundle)?;
     // The modes of what is made here are those that are asked for.
     umask(Mode::empty());
-    let mut tree = Tree::plant(bundle)?;
+    let mut tree = RootfsBuilder::prepare_root(bundle)?;
     for (mount, copied) in bundle.mounts.iter().zip(&entry.copies) {
-        tree.place(mount, copied.as_ref(), &entry.cgroups)?;
+        tree.add_mount(mount, copied.as_ref(), &entry.cgroups)?;
     }
     let has_own_dev =
         |mount: &super::Mount| mount.target.trim_end_matches('/') == "/dev" && mount.options.bind.is_some();
     if !bundle.mounts.iter().any(has_own_dev) {
-        devices::make(&tree.root, &bundle.devices, bundle.namespace(CloneFlags::CLONE_NEWUSER).is_some())?;
+        devices::create_devices(&tree.root, &bundle.devices, bundle.namespace(CloneFlags::CLONE_NEWUSER).is_some())?;
     }
     make_working_directory(&tree.root, &bundle.plan.working_directory)
         .map_err(|error| setup_error("cannot create the working directory", error))?;
-    ask(channel.as_fd(), Step::Mounted)
+    report_step_and_wait(channel.as_fd(), Step::Mounted)
         .map_err(|error| setup_error("the process creating the container has exited", error))?;
     let state = bundle.state("created", getpid().as_raw());
-    hooks::run("createContainer", bundle.hooks.create_container().as_ref(), &state, &Surroundings::default())?;
-    tree::enter(bundle)?;
-    let terminal = furnish(bundle, &tree.read_only_later, channel)?;
+    hooks::run("createContainer", bundle.hooks.create_container().as_ref(), &state, &HookEnvironment::default())?;
+    tree::enter_rootfs(bundle)?;
+    let terminal = set_up_after_pivot(bundle, &tree.read_only_later, channel)?;
     // Its descriptors are about to be closed.
     drop(tree);
     if let (Some(root), Some(namespace)) = (&bundle.shared_root, &entry.mounts) {
-        tree::share(root, namespace)?;
+        tree::attach_to_shared_namespace(root, namespace)?;
     }
     let identity = user::resolve(&bundle.plan.user)?;
     let kept: [BorrowedFd<'_>; 2] = gate.files().map(AsFd::as_fd);
     let environment = pre_exec::prepare(&bundle.plan, &identity, terminal, channel.as_fd(), &kept)?;
-    pre_exec::look_up(&bundle.plan.arguments, &environment)?;
+    pre_exec::check_executable(&bundle.plan.arguments, &environment)?;
     Ok(environment)
 }
 
 /// What is done in the container's own root; the result is its terminal, if it has one.
-fn furnish(bundle: &Bundle, read_only: &[&str], channel: &OwnedFd) -> Result<Option<OwnedFd>, ProcessError> {
+fn set_up_after_pivot(bundle: &Bundle, read_only: &[&str], channel: &OwnedFd) -> Result<Option<OwnedFd>, ProcessError> {
     if let Some(flags) = bundle.propagation {
         mount(None::<&str>, "/", None::<&str>, flags, None::<&str>)
             .map_err(|error| setup_error("cannot set the mount propagation", error.desc()))?;
@@ -99,9 +104,9 @@ fn furnish(bundle: &Bundle, read_only: &[&str], channel: &OwnedFd) -> Result<Opt
         true => Some(open_terminal(bundle, channel).map_err(|error| setup_error("cannot create a terminal", error))?),
         false => None,
     };
-    read_only.iter().try_for_each(|path| tree::forbid_writing(path))?;
+    read_only.iter().try_for_each(|path| tree::remount_read_only(path))?;
     if bundle.read_only {
-        tree::forbid_writing("/")?;
+        tree::remount_read_only("/")?;
     }
     bundle.read_only_paths.iter().try_for_each(|path| make_read_only(path))?;
     mask(&bundle.masked_paths)?;
@@ -111,14 +116,18 @@ fn furnish(bundle: &Bundle, read_only: &[&str], channel: &OwnedFd) -> Result<Opt
 fn open_terminal(bundle: &Bundle, channel: &OwnedFd) -> io::Result<OwnedFd> {
     let (master, slave) = pty::open_pair(bundle.plan.terminal_size)?;
     pty::bind_console(&slave)?;
-    tell(channel.as_fd(), &Message::Terminal, Some(master.as_fd()));
+    send_message(channel.as_fd(), &Message::Terminal, Some(master.as_fd()));
     Ok(slave)
 }
 
 /// Waits at the gate, and runs the hooks behind it: as the container's program, which may not do more either.
-fn start(bundle: &Bundle, gate: &Gate, environment: Vec<CString>) -> Result<Vec<CString>, ProcessError> {
+fn wait_for_start(
+    bundle: &Bundle,
+    gate: &StartBarrier,
+    environment: Vec<CString>,
+) -> Result<Vec<CString>, ProcessError> {
     gate.wait().map_err(|error| setup_error("cannot wait to be started", error))?;
-    let surroundings = Surroundings { directory: None, environment: Some(environment.clone()) };
+    let surroundings = HookEnvironment { directory: None, environment: Some(environment.clone()) };
     let state = bundle.state("created", getpid().as_raw());
     hooks::run("startContainer", bundle.hooks.start_container().as_ref(), &state, &surroundings)?;
     Ok(environment)
@@ -135,7 +144,7 @@ fn new_keyring(id: &str) -> Result<(), ProcessError> {
     }
 }
 
-fn set_names(bundle: &Bundle) -> Result<(), ProcessError> {
+fn set_uts_names(bundle: &Bundle) -> Result<(), ProcessError> {
     if let Some(name) = &bundle.hostname {
         sethostname(name).map_err(|error| setup_error("cannot set the host name", error.desc()))?;
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use oci_spec::runtime::Hook;
 use serde::Serialize;
-use skep_common::subprocess::end_within;
+use skep_common::subprocess::wait_or_kill;
 
 use super::super::error::ProcessError;
 use crate::kernel::pre_exec::setup_error;
@@ -33,7 +33,7 @@ pub(crate) struct State<'a> {
 
 /// Where hooks run, and with which environment those that have none of their own.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Surroundings {
+pub(crate) struct HookEnvironment {
     pub(crate) directory: Option<PathBuf>,
     /// The caller's own where there is none.
     pub(crate) environment: Option<Vec<CString>>,
@@ -44,7 +44,7 @@ pub(crate) fn run(
     stage: &str,
     hooks: Option<&Vec<Hook>>,
     state: &State<'_>,
-    surroundings: &Surroundings,
+    surroundings: &HookEnvironment,
 ) -> Result<(), ProcessError> {
     for (index, hook) in hooks.into_iter().flatten().enumerate() {
         run_one(hook, state, surroundings).map_err(|error| {
@@ -54,7 +54,7 @@ pub(crate) fn run(
     Ok(())
 }
 
-fn run_one(hook: &Hook, state: &State<'_>, surroundings: &Surroundings) -> io::Result<()> {
+fn run_one(hook: &Hook, state: &State<'_>, surroundings: &HookEnvironment) -> io::Result<()> {
     let file = |name| memfd_create(name, MFdFlags::MFD_CLOEXEC).map(File::from);
     let (mut input, mut output) = (file(c"state")?, file(c"output")?);
     input.write_all(&serde_json::to_vec(state)?)?;
@@ -72,13 +72,13 @@ fn run_one(hook: &Hook, state: &State<'_>, surroundings: &Surroundings) -> io::R
     if let Some(environment) =
         own.or_else(|| Some(others?.iter().map(|entry| OsStr::from_bytes(entry.as_bytes())).collect()))
     {
-        command.env_clear().envs(environment.into_iter().filter_map(variable));
+        command.env_clear().envs(environment.into_iter().filter_map(split_env_entry));
     }
     let mut child = command.stdin(input).stdout(output.try_clone()?).stderr(output.try_clone()?).spawn()?;
     let limit = hook.timeout().and_then(|seconds| u64::try_from(seconds).ok()).map(Duration::from_secs);
     let status = match limit {
         None => child.wait()?,
-        Some(limit) => match end_within(&mut child, limit)? {
+        Some(limit) => match wait_or_kill(&mut child, limit)? {
             Some(status) => status,
             None => return Err(io::Error::other(format!("timed out after {} seconds", limit.as_secs()))),
         },
@@ -92,7 +92,7 @@ fn run_one(hook: &Hook, state: &State<'_>, surroundings: &Surroundings) -> io::R
     Err(io::Error::other(format!("{status}: {}", said.trim())))
 }
 
-fn variable(entry: &OsStr) -> Option<(&OsStr, &OsStr)> {
+fn split_env_entry(entry: &OsStr) -> Option<(&OsStr, &OsStr)> {
     let bytes = entry.as_bytes();
     let middle = bytes.iter().position(|byte| *byte == b'=')?;
     Some((OsStr::from_bytes(&bytes[..middle]), OsStr::from_bytes(&bytes[middle + 1..])))
@@ -116,7 +116,7 @@ mod tests {
         };
         let arguments = ["sh", "-c", script].map(str::to_owned).to_vec();
         let hook = HookBuilder::default().path("/bin/sh").args(arguments).timeout(timeout).build().unwrap();
-        run("prestart", Some(&vec![hook]), &state, &Surroundings::default()).map_err(|error| error.message)
+        run("prestart", Some(&vec![hook]), &state, &HookEnvironment::default()).map_err(|error| error.message)
     }
 
     #[test]

@@ -11,12 +11,12 @@ use nix::unistd::Pid;
 
 use super::super::error::{KernelError, Result};
 use super::super::start_time;
-use super::super::status::{self, Message, Report, Step, listen, tell};
+use super::super::status::{self, Message, Report, Step, read_messages, send_message};
 use super::super::sys::{self, Fork};
 use super::Bundle;
-use super::enter::{self, Entry};
-use super::hooks::{self, State, Surroundings};
-use super::start_barrier::Gate;
+use super::enter::{self, HostHandles};
+use super::hooks::{self, HookEnvironment, State};
+use super::start_barrier::StartBarrier;
 use crate::error_chain::DisplayChain;
 use crate::kernel::pre_exec;
 
@@ -34,7 +34,7 @@ pub(crate) struct Launched {
 
 /// What a container has from its caller beside what the bundle says.
 #[derive(Debug, Default)]
-pub(crate) struct Provided {
+pub(crate) struct LaunchInputs {
     /// Its standard streams; the caller's own where there are none.
     pub(crate) streams: Option<[OwnedFd; 3]>,
     /// Of each mount, the copy of the host's mounts that is needed for it; made as the bundle says where there are none.
@@ -43,8 +43,8 @@ pub(crate) struct Provided {
 
 impl Launched {
     /// Has it wait at the gate. Before, it ends with this process, or as soon as this is dropped.
-    pub(crate) fn settle(self) -> io::Result<()> {
-        status::answer(&self.channel)
+    pub(crate) fn confirm_created(self) -> io::Result<()> {
+        status::resume_child(&self.channel)
     }
 }
 
@@ -62,7 +62,7 @@ impl Bundle {
     }
 }
 
-fn system(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
+fn syscall_error(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
     move |source| KernelError::System { call, source }
 }
 
@@ -71,19 +71,20 @@ fn system(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
 ///
 /// # Errors
 /// What the container's processes or the hooks say. Nothing runs then; the cgroups are left to the caller.
-pub(crate) fn launch(bundle: &Bundle, gate: Gate, provided: Provided) -> Result<Launched> {
-    let Provided { streams, copies } = provided;
-    let entry = Entry::open(bundle, copies)?;
-    let (channel, far_end) = status::pair().map_err(system("socketpair"))?;
+pub(crate) fn launch(bundle: &Bundle, gate: StartBarrier, provided: LaunchInputs) -> Result<Launched> {
+    let LaunchInputs { streams, copies } = provided;
+    let entry = HostHandles::open(bundle, copies)?;
+    let (channel, far_end) = status::pair().map_err(syscall_error("socketpair"))?;
     // Nothing in a namespace that is joined may look into, or trace, the processes on their way in (CVE-2016-9962).
-    nix::sys::prctl::set_dumpable(false).map_err(|error| system("prctl (dumpable)")(error.into()))?;
-    let joiner = match sys::fork().map_err(system("fork"))? {
+    nix::sys::prctl::set_dumpable(false).map_err(|error| syscall_error("prctl (dumpable)")(error.into()))?;
+    let joiner = match sys::fork().map_err(syscall_error("fork"))? {
         Fork::Child => {
             // The first process has to see the end of this conversation.
             drop(channel);
-            let ran = pre_exec::take_streams(streams).and_then(|()| enter::run(bundle, &entry, &gate, &far_end));
+            let ran =
+                pre_exec::set_standard_streams(streams).and_then(|()| enter::run(bundle, &entry, &gate, &far_end));
             if let Err(error) = ran {
-                tell(far_end.as_fd(), &Message::Failed(error), None);
+                send_message(far_end.as_fd(), &Message::Failed(error), None);
             }
             sys::exit_now(1)
         }
@@ -91,11 +92,11 @@ pub(crate) fn launch(bundle: &Bundle, gate: Gate, provided: Provided) -> Result<
     };
     drop((far_end, entry, gate, streams));
     let mut report = Report::default();
-    let ready = accompany(bundle, joiner, &channel, &mut report);
+    let ready = supervise_setup(bundle, joiner, &channel, &mut report);
     let started = report.pid.and_then(|pid| Some((pid, start_time(pid)?)));
     match (ready, started) {
         (Ok(()), Some((pid, start_time))) => {
-            waitpid(Pid::from_raw(joiner), None).map_err(|error| system("waitpid")(error.into()))?;
+            waitpid(Pid::from_raw(joiner), None).map_err(|error| syscall_error("waitpid")(error.into()))?;
             Ok(Launched { pid, start_time, terminal: report.terminal, channel })
         }
         (ready, _) => {
@@ -104,46 +105,47 @@ pub(crate) fn launch(bundle: &Bundle, gate: Gate, provided: Provided) -> Result<
                 kill(pid, Signal::SIGKILL).ok();
                 waitpid(pid, None).ok();
             }
-            Err(ready.err().unwrap_or_else(ended))
+            Err(ready.err().unwrap_or_else(early_exit_error))
         }
     }
 }
 
 /// The error for an init process that died without a report, for example by an OOM kill.
-fn ended() -> KernelError {
+fn early_exit_error() -> KernelError {
     KernelError::Reported("the container's first process has ended before it was ready".to_owned())
 }
 
-fn accompany(bundle: &Bundle, joiner: i32, channel: &OwnedFd, report: &mut Report) -> Result<()> {
+fn supervise_setup(bundle: &Bundle, joiner: i32, channel: &OwnedFd, report: &mut Report) -> Result<()> {
     if let Some(maps) = &bundle.users {
-        reach(channel, report, Step::Users)?;
-        maps.give_to(joiner).map_err(system("write (the ids of the user namespace)"))?;
-        status::answer(channel).map_err(system("sendmsg"))?;
+        wait_for_step(channel, report, Step::Users)?;
+        maps.write_for_process(joiner).map_err(syscall_error("write (the ids of the user namespace)"))?;
+        status::resume_child(channel).map_err(syscall_error("sendmsg"))?;
     }
-    reach(channel, report, Step::Mounted)?;
-    let pid = report.pid.ok_or_else(ended)?;
+    wait_for_step(channel, report, Step::Mounted)?;
+    let pid = report.pid.ok_or_else(early_exit_error)?;
     if !bundle.links.is_empty() {
         skep_net::move_links(&bundle.links, Path::new(&format!("/proc/{pid}/ns/net")))
             .map_err(|error| KernelError::Reported(DisplayChain(&error).to_string()))?;
     }
     let (state, hooks) = (bundle.state("created", pid), &bundle.hooks);
-    let surroundings = Surroundings { directory: Some(bundle.directory.clone()), environment: None };
+    let surroundings = HookEnvironment { directory: Some(bundle.directory.clone()), environment: None };
     hooks::run("prestart", hooks.prestart().as_ref(), &state, &surroundings)?;
     hooks::run("createRuntime", hooks.create_runtime().as_ref(), &state, &surroundings)?;
-    status::answer(channel).map_err(system("sendmsg"))?;
+    status::resume_child(channel).map_err(syscall_error("sendmsg"))?;
     if let Some(agent) = &bundle.plan.agent {
-        agent.attend(channel, report)?;
+        agent.send_notify_fd(channel, report)?;
     }
-    reach(channel, report, Step::Ready)
+    wait_for_step(channel, report, Step::Ready)
 }
 
 /// Listens until the new process is there. Its number may come from another one, and later.
-fn reach(channel: &OwnedFd, report: &mut Report, step: Step) -> Result<()> {
+fn wait_for_step(channel: &OwnedFd, report: &mut Report, step: Step) -> Result<()> {
     let is_there = |report: &Report| report.step == Some(step) && (step == Step::Users || report.pid.is_some());
-    listen(channel, report, |report| report.failure.is_some() || is_there(report)).map_err(system("recvmsg"))?;
+    read_messages(channel, report, |report| report.failure.is_some() || is_there(report))
+        .map_err(syscall_error("recvmsg"))?;
     match report.failure.take() {
         Some(failure) => Err(KernelError::Process(failure)),
         None if is_there(report) => Ok(()),
-        None => Err(ended()),
+        None => Err(early_exit_error()),
     }
 }

@@ -35,7 +35,7 @@ use oci_spec::runtime::Hooks;
 use super::config::CgroupPath;
 use super::pre_exec::Plan;
 pub(crate) use enter::CLONE_NEWTIME;
-pub(crate) use launch::{Launched, Provided, launch};
+pub(crate) use launch::{LaunchInputs, Launched, launch};
 
 /// A container, checked and resolved. Paths of the host are absolute.
 #[derive(Debug, Clone)]
@@ -100,13 +100,13 @@ pub(crate) struct Namespace {
 pub(crate) struct Mount {
     /// Path inside the container.
     pub(crate) target: String,
-    pub(crate) what: What,
+    pub(crate) what: MountSourceKind,
     pub(crate) options: options::Options,
 }
 
 /// What is mounted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum What {
+pub(crate) enum MountSourceKind {
     /// A file or directory of the host. With ids, its files' owners are shown by them.
     Bind { source: PathBuf, ids: Option<users::Ids> },
     /// The container's own cgroups.

@@ -33,7 +33,7 @@ const PROPAGATION: [(&str, MsFlags); 8] = [
 ];
 
 /// What holds for all mounts below, too: `MOUNT_ATTR_…` to set, and to clear.
-const BELOW: [(&str, u64, u64); 18] = [
+const RECURSIVE_ATTRS: [(&str, u64, u64); 18] = [
     ("rro", libc::MOUNT_ATTR_RDONLY, 0),
     ("rrw", 0, libc::MOUNT_ATTR_RDONLY),
     ("rnosuid", libc::MOUNT_ATTR_NOSUID, 0),
@@ -84,30 +84,30 @@ impl Options {
             maps_ids: None,
             data: String::new(),
         };
-        let rest: Vec<&str> = words.iter().map(String::as_str).filter(|word| !options.take(word)).collect();
+        let rest: Vec<&str> = words.iter().map(String::as_str).filter(|word| !options.parse_option(word)).collect();
         let (flags, data) = mount_options(options.flags, &rest.join(","));
         Self { flags, data, ..options }
     }
 
     /// Whether the option is one that no file system and no mount(8) has to do with.
-    fn take(&mut self, word: &str) -> bool {
+    fn parse_option(&mut self, word: &str) -> bool {
         match word {
             "bind" => self.bind = self.bind.or(Some(false)),
             "rbind" => self.bind = Some(true),
             "tmpcopyup" => self.copies_up = true,
             "idmap" => self.maps_ids = self.maps_ids.or(Some(false)),
             "ridmap" => self.maps_ids = Some(true),
-            _ => return self.take_flag(word),
+            _ => return self.parse_flag(word),
         }
         true
     }
 
-    fn take_flag(&mut self, word: &str) -> bool {
+    fn parse_flag(&mut self, word: &str) -> bool {
         if let Some((_, flag, set)) = MORE_FLAGS.iter().find(|(name, ..)| *name == word) {
             self.flags.set(*flag, *set);
         } else if let Some(flags) = propagation(word) {
             self.propagation.push(flags);
-        } else if let Some((_, set, clear)) = BELOW.iter().find(|(name, ..)| *name == word) {
+        } else if let Some((_, set, clear)) = RECURSIVE_ATTRS.iter().find(|(name, ..)| *name == word) {
             // A later one takes back an earlier one.
             self.below = ((self.below.0 & !clear) | set, (self.below.1 & !set) | clear);
         } else {
@@ -123,7 +123,7 @@ pub(crate) fn propagation(word: &str) -> Option<MsFlags> {
 }
 
 /// Every option that is not a file system's own, in the order of the alphabet.
-pub(crate) fn known() -> Vec<&'static str> {
+pub(crate) fn known_options() -> Vec<&'static str> {
     const OTHERS: [&str; 24] = [
         "async",
         "atime",
@@ -151,7 +151,7 @@ pub(crate) fn known() -> Vec<&'static str> {
         "tmpcopyup",
     ];
     let flags = MORE_FLAGS.iter().map(|(name, ..)| *name);
-    let more = PROPAGATION.iter().map(|(name, _)| *name).chain(BELOW.iter().map(|(name, ..)| *name));
+    let more = PROPAGATION.iter().map(|(name, _)| *name).chain(RECURSIVE_ATTRS.iter().map(|(name, ..)| *name));
     let mut names: Vec<&str> = OTHERS.into_iter().chain(flags).chain(more).collect();
     names.sort_unstable();
     names
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn what_is_called_known_is_left_to_no_file_system() {
-        for name in known() {
+        for name in known_options() {
             assert_eq!(parse(name).data, "", "{name}");
         }
     }

@@ -22,14 +22,14 @@ const OUTCOME: &str = "outcome";
 
 /// The gate, from inside.
 #[derive(Debug)]
-pub(crate) struct Gate {
+pub(crate) struct StartBarrier {
     start: OwnedFd,
     outcome: OwnedFd,
 }
 
-impl Gate {
+impl StartBarrier {
     /// Creates the barrier's FIFOs in a directory. It counts as waiting while any process holds these descriptors.
-    pub(crate) fn make(directory: &Path) -> io::Result<Self> {
+    pub(crate) fn create(directory: &Path) -> io::Result<Self> {
         let make = |name: &str| -> io::Result<OwnedFd> {
             let path = directory.join(name);
             match mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR) {
@@ -53,24 +53,24 @@ impl Gate {
     }
 
     /// Says that the program is about to be executed.
-    pub(super) fn leave(&self) {
+    pub(super) fn report_exec(&self) {
         // There may be no reader, but this process holds both ends.
         write(&self.outcome, b" ").ok();
     }
 
     /// Says why the program does not run. A program that does says nothing more.
-    pub(super) fn refuse(&self, error: &ProcessError) {
+    pub(super) fn report_error(&self, error: &ProcessError) {
         let text = serde_json::to_vec(error).unwrap_or_default();
         write(&self.outcome, &text).ok();
     }
 }
 
 /// Whether a process waits at the gate in this directory.
-pub(crate) fn is_shut(directory: &Path) -> bool {
-    opened(directory).is_ok()
+pub(crate) fn is_waiting(directory: &Path) -> bool {
+    open_start_fifo(directory).is_ok()
 }
 
-fn opened(directory: &Path) -> nix::Result<OwnedFd> {
+fn open_start_fifo(directory: &Path) -> nix::Result<OwnedFd> {
     // Fails if no process has the read end open.
     open(&directory.join(START), OFlag::O_WRONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC, Mode::empty())
 }
@@ -79,8 +79,8 @@ fn opened(directory: &Path) -> nix::Result<OwnedFd> {
 ///
 /// # Errors
 /// No process is waiting, or it exits before it executes the program.
-pub(crate) fn pass(directory: &Path) -> io::Result<Option<ProcessError>> {
-    let start = opened(directory)?;
+pub(crate) fn release(directory: &Path) -> io::Result<Option<ProcessError>> {
+    let start = open_start_fifo(directory)?;
     let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
     let outcome = open(&directory.join(OUTCOME), flags, Mode::empty())?;
     fcntl(&outcome, FcntlArg::F_SETFL(OFlag::empty()))?;
@@ -105,24 +105,24 @@ mod tests {
     fn the_gate_is_shut_as_long_as_somebody_waits_and_tells_what_became_of_it() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
-        assert!(!is_shut(path));
+        assert!(!is_waiting(path));
         for error in [None, Some(ProcessError { kind: ProcessErrorKind::Setup, message: "no".to_owned() })] {
-            let gate = Gate::make(path).unwrap();
-            assert!(is_shut(path));
+            let gate = StartBarrier::create(path).unwrap();
+            assert!(is_waiting(path));
             let said = error.clone();
             let waiting = std::thread::spawn(move || {
                 gate.wait().unwrap();
-                gate.leave();
-                said.iter().for_each(|error| gate.refuse(error));
+                gate.report_exec();
+                said.iter().for_each(|error| gate.report_error(error));
             });
-            assert_eq!(pass(path).unwrap(), error);
+            assert_eq!(release(path).unwrap(), error);
             waiting.join().unwrap();
-            assert!(!is_shut(path));
-            assert!(pass(path).is_err());
+            assert!(!is_waiting(path));
+            assert!(release(path).is_err());
         }
-        let gate = Gate::make(path).unwrap();
+        let gate = StartBarrier::create(path).unwrap();
         let killed = std::thread::spawn(move || gate.wait().unwrap());
-        assert!(pass(path).is_err());
+        assert!(release(path).is_err());
         killed.join().unwrap();
     }
 }

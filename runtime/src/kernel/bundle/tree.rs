@@ -22,15 +22,15 @@ use nix::unistd::{chdir, chroot, fchdir, pivot_root};
 use super::super::cgroup::{Paths, unescape};
 use super::super::copy_tree;
 use super::super::error::ProcessError;
-use super::super::mounts::{check_target, find_target, present_flags, remount};
+use super::super::mounts::{check_target, current_mount_flags, find_target, remount};
 use super::super::walk::{Links, Missing, Root, descriptor_path, kind_of};
-use super::{Bundle, Mount, What};
+use super::{Bundle, Mount, MountSourceKind};
 use crate::kernel::post_pivot::mount_cgroups;
 use crate::kernel::pre_exec::setup_error;
 use crate::kernel::sys::mount_api;
 
 /// What may be shown to a container in place of the kernel's own files below /proc.
-const BELOW_PROC: [&str; 11] = [
+const OVERRIDABLE_PROC_FILES: [&str; 11] = [
     "/proc/cpuinfo",
     "/proc/diskstats",
     "/proc/meminfo",
@@ -45,7 +45,7 @@ const BELOW_PROC: [&str; 11] = [
 ];
 
 /// A root file system that is being set up.
-pub(super) struct Tree<'a> {
+pub(super) struct RootfsBuilder<'a> {
     bundle: &'a Bundle,
     pub(super) root: Root,
     stage: OwnedFd,
@@ -65,18 +65,18 @@ fn plain_mount(source: Option<&str>, target: &str, kind: Option<&str>, flags: Ms
     Ok(mount(source, target, kind, flags, Some(data).filter(|data| !data.is_empty()))?)
 }
 
-impl<'a> Tree<'a> {
+impl<'a> RootfsBuilder<'a> {
     /// Makes the root of the bundle a mount of its own.
-    pub(super) fn plant(bundle: &'a Bundle) -> Result<Self> {
-        let (root, stage) = plant(bundle).map_err(failed("the root file system"))?;
+    pub(super) fn prepare_root(bundle: &'a Bundle) -> Result<Self> {
+        let (root, stage) = prepare_root(bundle).map_err(failed("the root file system"))?;
         Ok(Self { bundle, root, stage, made: 0, read_only_later: Vec::new() })
     }
 
     /// Makes one mount. `copied` is what the caller has copied of the host's mounts for it.
-    pub(super) fn place(&mut self, wanted: &'a Mount, copied: Option<&OwnedFd>, cgroups: &Paths) -> Result<()> {
+    pub(super) fn add_mount(&mut self, wanted: &'a Mount, copied: Option<&OwnedFd>, cgroups: &Paths) -> Result<()> {
         let placed = || -> io::Result<()> {
             let source = match &wanted.what {
-                What::Bind { source, .. } if copied.is_none() => {
+                MountSourceKind::Bind { source, .. } if copied.is_none() => {
                     Some(open(source, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?)
                 }
                 _ => None,
@@ -85,42 +85,42 @@ impl<'a> Tree<'a> {
                 Some(source) => kind_of(&fstat(source)?) == SFlag::S_IFDIR,
                 None => true,
             };
-            check(wanted, source.as_ref().or(copied))?;
+            validate_mount(wanted, source.as_ref().or(copied))?;
             let missing = if is_directory { Missing::MakeDirectory } else { Missing::MakeFile };
-            let target = find(&self.root, wanted, missing)?;
-            let stage = self.stage(is_directory)?;
+            let target = open_mount_target(&self.root, wanted, missing)?;
+            let stage = self.create_staging_point(is_directory)?;
             match (&wanted.what, copied, source) {
-                (What::Bind { .. }, Some(tree), _) => {
+                (MountSourceKind::Bind { .. }, Some(tree), _) => {
                     mount_api::attach(tree.as_fd(), &CString::new(stage.as_str())?)?;
                 }
-                (What::Bind { .. }, None, Some(source)) => {
+                (MountSourceKind::Bind { .. }, None, Some(source)) => {
                     let mut flags = MsFlags::MS_BIND;
                     flags.set(MsFlags::MS_REC, wanted.options.bind == Some(true));
                     plain_mount(Some(&descriptor_path(&source)), &stage, None, flags, "")?;
                 }
-                (What::FileSystem { kind, source }, ..) => {
+                (MountSourceKind::FileSystem { kind, source }, ..) => {
                     self.new_file_system(wanted, (kind, source), &target, &stage)?
                 }
-                _ => self.cgroups(wanted, cgroups, &stage)?,
+                _ => self.mount_own_cgroups(wanted, cgroups, &stage)?,
             }
-            adjust(wanted, &stage)?;
+            apply_mount_options(wanted, &stage)?;
             plain_mount(Some(&stage), &descriptor_path(&target), None, MsFlags::MS_MOVE, "")
         };
         let what = match &wanted.what {
-            What::Bind { source, .. } => source.display().to_string(),
-            What::Cgroups => "cgroup".to_owned(),
-            What::FileSystem { source, .. } => source.clone(),
+            MountSourceKind::Bind { source, .. } => source.display().to_string(),
+            MountSourceKind::Cgroups => "cgroup".to_owned(),
+            MountSourceKind::FileSystem { source, .. } => source.clone(),
         };
         placed().map_err(failed(format!("{what:?} to rootfs at {:?}", wanted.target)))?;
         self.made += 1;
-        if is_in_memory(&wanted.what) && wanted.options.flags.contains(MsFlags::MS_RDONLY) {
+        if is_tmpfs(&wanted.what) && wanted.options.flags.contains(MsFlags::MS_RDONLY) {
             self.read_only_later.push(&wanted.target);
         }
         Ok(())
     }
 
     /// Creates a staging mount point.
-    fn stage(&self, is_directory: bool) -> io::Result<String> {
+    fn create_staging_point(&self, is_directory: bool) -> io::Result<String> {
         let path = format!("{}/{}", descriptor_path(&self.stage), self.made);
         match is_directory {
             true => fs::create_dir(&path)?,
@@ -138,7 +138,7 @@ impl<'a> Tree<'a> {
     ) -> io::Result<()> {
         let mut flags = wanted.options.flags;
         let mut data = wanted.options.data.clone();
-        if is_in_memory(&wanted.what) {
+        if is_tmpfs(&wanted.what) {
             flags.remove(MsFlags::MS_RDONLY);
             // As the directory that it hides, unless the options say otherwise: the last one counts.
             let mode = fstat(target)?.st_mode & 0o7777;
@@ -156,7 +156,7 @@ impl<'a> Tree<'a> {
     }
 
     /// The container's own cgroups: by a namespace of their own, or else directory by directory.
-    fn cgroups(&self, wanted: &Mount, cgroups: &Paths, stage: &str) -> io::Result<()> {
+    fn mount_own_cgroups(&self, wanted: &Mount, cgroups: &Paths, stage: &str) -> io::Result<()> {
         let writable = !wanted.options.flags.contains(MsFlags::MS_RDONLY);
         if cgroups.version() == 2 || self.bundle.namespace(CloneFlags::CLONE_NEWCGROUP).is_some() {
             return mount_cgroups(stage, &cgroups.layout(), writable).map_err(io::Error::other);
@@ -178,13 +178,13 @@ impl<'a> Tree<'a> {
     }
 }
 
-fn is_in_memory(what: &What) -> bool {
-    matches!(what, What::FileSystem { kind, .. } if kind == "tmpfs")
+fn is_tmpfs(what: &MountSourceKind) -> bool {
+    matches!(what, MountSourceKind::FileSystem { kind, .. } if kind == "tmpfs")
 }
 
 /// Walks to where a mount is to be. Only what is named there is mounted in /proc: no link leads anything else to it.
-fn find(root: &Root, wanted: &Mount, missing: Missing) -> io::Result<OwnedFd> {
-    let (target, links) = (&wanted.target, links(wanted));
+fn open_mount_target(root: &Root, wanted: &Mount, missing: Missing) -> io::Result<OwnedFd> {
+    let (target, links) = (&wanted.target, symlink_policy(wanted));
     let found =
         if is_in_proc(target) { root.walk(target, links, missing) } else { find_target(root, target, links, missing) };
     found.map_err(|error| match error.raw_os_error() {
@@ -197,8 +197,9 @@ fn find(root: &Root, wanted: &Mount, missing: Missing) -> io::Result<OwnedFd> {
 }
 
 /// The kernel's own file systems, on which others rely, lie where they are said to: not behind a link (CVE-2019-19921).
-fn links(wanted: &Mount) -> Links {
-    let is_kernels = matches!(&wanted.what, What::FileSystem { kind, .. } if matches!(kind.as_str(), "proc" | "sysfs"));
+fn symlink_policy(wanted: &Mount) -> Links {
+    let is_kernels =
+        matches!(&wanted.what, MountSourceKind::FileSystem { kind, .. } if matches!(kind.as_str(), "proc" | "sysfs"));
     if is_kernels || is_proc(&wanted.target) { Links::Refuse } else { Links::Follow }
 }
 
@@ -208,14 +209,14 @@ fn is_proc(target: &str) -> bool {
 
 /// Whether a target is /proc, or what can be replaced below it.
 fn is_in_proc(target: &str) -> bool {
-    is_proc(target) || BELOW_PROC.iter().any(|allowed| Path::new(target) == Path::new(allowed))
+    is_proc(target) || OVERRIDABLE_PROC_FILES.iter().any(|allowed| Path::new(target) == Path::new(allowed))
 }
 
 /// Nothing takes the place of /proc but another /proc, and below it only what tells of the machine can be replaced.
-fn check(wanted: &Mount, source: Option<&OwnedFd>) -> io::Result<()> {
+fn validate_mount(wanted: &Mount, source: Option<&OwnedFd>) -> io::Result<()> {
     if is_proc(&wanted.target) {
         let is_proc = match (&wanted.what, source) {
-            (What::FileSystem { kind, .. }, _) => kind == "proc",
+            (MountSourceKind::FileSystem { kind, .. }, _) => kind == "proc",
             (_, Some(source)) => fstatfs(source)?.filesystem_type() == PROC_SUPER_MAGIC,
             _ => false,
         };
@@ -225,20 +226,20 @@ fn check(wanted: &Mount, source: Option<&OwnedFd>) -> io::Result<()> {
 }
 
 /// Applies the flags, attributes and propagation that can only be set on an existing mount.
-fn adjust(wanted: &Mount, stage: &str) -> io::Result<()> {
+fn apply_mount_options(wanted: &Mount, stage: &str) -> io::Result<()> {
     let options = &wanted.options;
-    if matches!(wanted.what, What::Bind { .. }) && !options.flags.is_empty() {
+    if matches!(wanted.what, MountSourceKind::Bind { .. }) && !options.flags.is_empty() {
         remount(stage, options.flags, false).map_err(io::Error::other)?;
     }
     if options.below != (0, 0) {
         let mount = open(stage, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
-        mount_api::change(mount.as_fd(), true, options.below, None)?;
+        mount_api::set_attributes(mount.as_fd(), true, options.below, None)?;
     }
     options.propagation.iter().try_for_each(|flags| plain_mount(None, stage, None, *flags, ""))
 }
 
 /// The root, and the directory in which mounts wait.
-fn plant(bundle: &Bundle) -> io::Result<(Root, OwnedFd)> {
+fn prepare_root(bundle: &Bundle) -> io::Result<(Root, OwnedFd)> {
     let rootfs = &bundle.rootfs;
     let path = rootfs.to_str().ok_or(io::ErrorKind::InvalidInput)?;
     let change = |path: &str, flags: MsFlags| plain_mount(None, path, None, flags, "");
@@ -279,15 +280,15 @@ fn shared_mount_of(path: &Path) -> Option<String> {
 }
 
 /// Makes the bundle's root that of this process, and takes the host's files away.
-pub(super) fn enter(bundle: &Bundle) -> Result<()> {
-    let entered = if bundle.no_pivot { move_to_top(&bundle.rootfs) } else { exchange(&bundle.rootfs) };
-    entered.and_then(|()| check_self()).map_err(|error| setup_error("cannot enter the root file system", error))
+pub(super) fn enter_rootfs(bundle: &Bundle) -> Result<()> {
+    let entered = if bundle.no_pivot { move_root_and_chroot(&bundle.rootfs) } else { pivot_into(&bundle.rootfs) };
+    entered.and_then(|()| check_proc_self()).map_err(|error| setup_error("cannot enter the root file system", error))
 }
 
 /// Takes this process with its root, which is whole, into a mount namespace that is others', too. There it lies at `place`.
-pub(super) fn share(place: &Path, namespace: &OwnedFd) -> Result<()> {
+pub(super) fn attach_to_shared_namespace(place: &Path, namespace: &OwnedFd) -> Result<()> {
     let move_over = || -> io::Result<()> {
-        let root = mount_api::copy_mounts(c"/", true)?;
+        let root = mount_api::clone_tree(c"/", true)?;
         setns(namespace, CloneFlags::CLONE_NEWNS)?;
         mount_api::attach(root.as_fd(), &CString::new(place.as_os_str().as_bytes())?)?;
         chdir(place)?;
@@ -298,7 +299,7 @@ pub(super) fn share(place: &Path, namespace: &OwnedFd) -> Result<()> {
 }
 
 /// A process finds its descriptors again by way of /proc/self, and one of the image's would lead it anywhere.
-fn check_self() -> io::Result<()> {
+fn check_proc_self() -> io::Result<()> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let Ok(found) = open("/proc/self", flags, Mode::empty()) else { return Ok(()) };
     match fstatfs(&found)?.filesystem_type() == PROC_SUPER_MAGIC {
@@ -307,7 +308,7 @@ fn check_self() -> io::Result<()> {
     }
 }
 
-fn exchange(rootfs: &Path) -> io::Result<()> {
+fn pivot_into(rootfs: &Path) -> io::Result<()> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let (old, new) = (open("/", flags, Mode::empty())?, open(rootfs, flags, Mode::empty())?);
     fchdir(&new)?;
@@ -321,7 +322,7 @@ fn exchange(rootfs: &Path) -> io::Result<()> {
 
 /// For a host whose own root cannot be exchanged. It stays below: its /proc and /sys, by which the kernel would allow new
 /// ones in a user namespace, are taken away first.
-fn move_to_top(rootfs: &Path) -> io::Result<()> {
+fn move_root_and_chroot(rootfs: &Path) -> io::Result<()> {
     let table = fs::read_to_string("/proc/thread-self/mountinfo")?;
     for line in table.lines() {
         let kind = line.split(" - ").nth(1).and_then(|rest| rest.split(' ').next());
@@ -341,11 +342,11 @@ fn move_to_top(rootfs: &Path) -> io::Result<()> {
 }
 
 /// Makes what is mounted at a path of this process' root read-only, or the root itself.
-pub(super) fn forbid_writing(path: &str) -> Result<()> {
+pub(super) fn remount_read_only(path: &str) -> Result<()> {
     let forbid = || -> io::Result<()> {
         let mounted = Root::open(Path::new("/"))?.walk(path, Links::Follow, Missing::Fail)?;
         let target = descriptor_path(&mounted);
-        let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | present_flags(&target);
+        let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | current_mount_flags(&target);
         plain_mount(None, &target, None, flags, "")
     };
     forbid().map_err(|error| setup_error(&format!("cannot make {path} read-only"), error))

@@ -36,9 +36,9 @@ pub(crate) enum Ids {
 
 impl IdMaps {
     /// Gives them to the new user namespace that a process is in.
-    pub(super) fn give_to(&self, pid: i32) -> io::Result<()> {
-        fs::write(format!("/proc/{pid}/uid_map"), lines(&self.users))?;
-        fs::write(format!("/proc/{pid}/gid_map"), lines(&self.groups))
+    pub(super) fn write_for_process(&self, pid: i32) -> io::Result<()> {
+        fs::write(format!("/proc/{pid}/uid_map"), format_id_map(&self.users))?;
+        fs::write(format!("/proc/{pid}/gid_map"), format_id_map(&self.groups))
     }
 }
 
@@ -52,7 +52,7 @@ impl Ids {
     }
 }
 
-fn lines(ranges: &[Range]) -> String {
+fn format_id_map(ranges: &[Range]) -> String {
     ranges.iter().map(|[inside, outside, count]| format!("{inside} {outside} {count}\n")).collect()
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn new_namespace(
     };
     drop(far_end);
     let opened = wait_for_byte(channel.as_fd()).and_then(|()| {
-        maps.map_or(Ok(()), |maps| maps.give_to(pid))?;
+        maps.map_or(Ok(()), |maps| maps.write_for_process(pid))?;
         let path = format!("/proc/{pid}/ns/{name}");
         Ok(open(path.as_str(), OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())?)
     });
@@ -95,6 +95,6 @@ mod tests {
 
     #[test]
     fn ranges_are_written_as_the_kernel_reads_them() {
-        assert_eq!(lines(&[[0, 100_000, 1], [1, 200_000, 65_535]]), "0 100000 1\n1 200000 65535\n");
+        assert_eq!(format_id_map(&[[0, 100_000, 1], [1, 200_000, 65_535]]), "0 100000 1\n1 200000 65535\n");
     }
 }

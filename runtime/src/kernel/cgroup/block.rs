@@ -7,7 +7,7 @@ use super::{Device, KernelError, Paths, Result, write};
 use crate::kernel::config::{BlockLimit, BlockLimitKind};
 
 /// Version 2's file for weights, of all devices and of single ones.
-const UNIFIED: &str = "io.weight";
+const V2_WEIGHT_FILE: &str = "io.weight";
 const NO_WEIGHTS: &str = "the kernel does not support block I/O weights: discarded";
 
 /// Sets the weight of all block devices, and what is asked of single ones.
@@ -20,7 +20,9 @@ pub(super) fn apply(
     if let Some(weight) = weight {
         set_weight(&directory(paths)?, weight.into(), None, warnings)?;
     }
-    limits.iter().try_for_each(|limit| apply_to(paths, &number_of(&limit.device)?, (limit.kind, limit.value), warnings))
+    limits
+        .iter()
+        .try_for_each(|limit| apply_to(paths, &device_number(&limit.device)?, (limit.kind, limit.value), warnings))
 }
 
 /// Sets what is asked of the device with this number (`8:0`).
@@ -31,7 +33,7 @@ pub(super) fn apply_to(
     warnings: &mut Vec<String>,
 ) -> Result<()> {
     let directory = directory(paths)?;
-    let Some((legacy, unified)) = throttle(kind) else {
+    let Some((legacy, unified)) = throttle_names(kind) else {
         return set_weight(&directory, value, Some(number), warnings);
     };
     match paths.version() {
@@ -52,15 +54,15 @@ fn set_weight(directory: &Path, weight: u64, device: Option<&str>, warnings: &mu
     };
     let device = device.map(|number| format!("{number} ")).unwrap_or_default();
     let weight = match weight {
-        0 if file == UNIFIED => "default".to_owned(),
-        weight if file == UNIFIED => spread(weight).to_string(),
+        0 if file == V2_WEIGHT_FILE => "default".to_owned(),
+        weight if file == V2_WEIGHT_FILE => to_v2_weight(weight).to_string(),
         weight => weight.to_string(),
     };
     write(&directory.join(file), &format!("{device}{weight}"))
 }
 
 /// The file of version 1, and the word of version 2; none for a weight.
-fn throttle(kind: BlockLimitKind) -> Option<(&'static str, &'static str)> {
+fn throttle_names(kind: BlockLimitKind) -> Option<(&'static str, &'static str)> {
     Some(match kind {
         BlockLimitKind::Weight => return None,
         BlockLimitKind::ReadBytes => ("blkio.throttle.read_bps_device", "rbps"),
@@ -76,15 +78,15 @@ fn weight_file(directory: &Path, of_device: bool) -> Option<&'static str> {
         false => ["blkio.weight", "blkio.bfq.weight"],
         true => ["blkio.weight_device", "blkio.bfq.weight_device"],
     };
-    legacy.into_iter().chain([UNIFIED]).find(|name| directory.join(name).exists())
+    legacy.into_iter().chain([V2_WEIGHT_FILE]).find(|name| directory.join(name).exists())
 }
 
 /// Version 1's weight (10 to 1000) as version 2's (1 to 10000).
-pub(super) fn spread(weight: u64) -> u64 {
+pub(super) fn to_v2_weight(weight: u64) -> u64 {
     1 + weight.saturating_sub(10) * 9999 / 990
 }
 
-fn number_of(device: &Path) -> Result<String> {
+fn device_number(device: &Path) -> Result<String> {
     let device = Device { source: device.to_owned(), target: String::new(), permissions: String::new() };
     let node = device_node(&device)?;
     match node.kind {
@@ -99,12 +101,13 @@ mod tests {
 
     #[test]
     fn weights_are_spread_over_the_whole_range() {
-        assert_eq!([10, 500, 1000].map(spread), [1, 4950, 10_000]);
+        assert_eq!([10, 500, 1000].map(to_v2_weight), [1, 4950, 10_000]);
     }
 
     #[test]
     fn only_block_devices_are_limited() {
-        let refused = |path: &str| number_of(Path::new(path)).err().map(|error| error.to_string()).unwrap_or_default();
+        let refused =
+            |path: &str| device_number(Path::new(path)).err().map(|error| error.to_string()).unwrap_or_default();
         assert!(refused("/dev/null").ends_with("/dev/null is not a block device"));
         assert!(refused("/dev/no-such-device").contains("/dev/no-such-device"));
     }

@@ -66,7 +66,7 @@ impl Rule {
     }
 
     /// Whether both name some way to use some device.
-    fn meets(&self, other: &Self) -> bool {
+    fn overlaps(&self, other: &Self) -> bool {
         let meets = |own: Option<u32>, other: Option<u32>| own.is_none() || other.is_none() || own == other;
         let has_same_access = self.access.chars().any(|letter| other.access.contains(letter));
         has_same_access && self.kind == other.kind && meets(self.major, other.major) && meets(self.minor, other.minor)
@@ -146,7 +146,7 @@ pub(super) fn enforce(paths: &Paths, rules: &[Rule]) -> Result<()> {
         let Some(directory) = paths.controller("devices") else {
             return Ok(());
         };
-        let list = List::of(rules)?;
+        let list = V1DeviceList::from_rules(rules)?;
         let (allow, deny) = (directory.join("devices.allow"), directory.join("devices.deny"));
         write(&deny, "a")?;
         if list.allows_others {
@@ -158,7 +158,7 @@ pub(super) fn enforce(paths: &Paths, rules: &[Rule]) -> Result<()> {
     let unified = paths.hierarchies.iter().find(|hierarchy| hierarchy.unified);
     let directory = unified.map(|h| paths.directory(h)).ok_or(KernelError::NoCgroup)?;
     let attach = || -> std::io::Result<()> {
-        let program = load_device_program(&program(rules))?;
+        let program = load_device_program(&compile_bpf(rules))?;
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let cgroup = open(&directory, flags, Mode::empty())?;
         attach_device_program(&program, cgroup.as_fd())
@@ -168,21 +168,21 @@ pub(super) fn enforce(paths: &Paths, rules: &[Rule]) -> Result<()> {
 
 /// What the controller of version 1 keeps: whether devices can be used, and for which of them it is the other way round.
 #[derive(Debug)]
-struct List {
+struct V1DeviceList {
     allows_others: bool,
     exceptions: Vec<Rule>,
 }
 
-impl List {
+impl V1DeviceList {
     /// What the rules come to, one after the other. The controller is not told of each: it takes an exception back only where
     /// it is named by the same numbers, and says nothing otherwise.
-    fn of(rules: &[Rule]) -> Result<Self> {
+    fn from_rules(rules: &[Rule]) -> Result<Self> {
         let mut list = Self { allows_others: false, exceptions: Vec::new() };
         for rule in rules {
             if rule.kind == 'a' {
                 list = Self { allows_others: rule.allow, exceptions: Vec::new() };
             } else if rule.allow == list.allows_others {
-                list.take_back(rule)?;
+                list.remove_exception(rule)?;
             } else {
                 list.exceptions.push(rule.clone());
             }
@@ -190,8 +190,8 @@ impl List {
         Ok(list)
     }
 
-    fn take_back(&mut self, rule: &Rule) -> Result<()> {
-        for exception in self.exceptions.iter_mut().filter(|exception| exception.meets(rule)) {
+    fn remove_exception(&mut self, rule: &Rule) -> Result<()> {
+        for exception in self.exceptions.iter_mut().filter(|exception| exception.overlaps(rule)) {
             if !rule.covers(exception) {
                 return Err(KernelError::Config(format!(
                     "cgroup v1 cannot exclude the device {:?} from {:?}: name the devices one by one",
@@ -229,7 +229,7 @@ fn op(code: u8, destination: u8, source: u8, offset: i16, operand: i32) -> Instr
 }
 
 /// Compares the access with each rule, the last one first: the first that it meets decides. 1 allows, 0 denies.
-fn program(rules: &[Rule]) -> Vec<Instruction> {
+fn compile_bpf(rules: &[Rule]) -> Vec<Instruction> {
     let mut program = vec![
         // struct bpf_cgroup_dev_ctx: access and kind in one word, major, minor.
         op(LOAD_WORD, KIND, CONTEXT, 0, 0),
@@ -288,7 +288,7 @@ mod tests {
 
     /// Runs the program as the kernel would.
     fn allows(rules: &[Rule], kind: i64, access: i64, major: i64, minor: i64) -> bool {
-        let program = program(rules);
+        let program = compile_bpf(rules);
         let mut registers = [0i64; 11];
         let mut at = 0;
         loop {
@@ -340,7 +340,7 @@ mod tests {
         assert!(!allows(&rules, character, read | write, 10, 1));
         assert!(allows(&rules, character, read | write, 10, 200));
         let nothing = [rule(true, "c 1:3 r"), rule(false, "a *:* rwm")];
-        assert_eq!(program(&nothing), program(&nothing[1..]));
+        assert_eq!(compile_bpf(&nothing), compile_bpf(&nothing[1..]));
     }
 
     #[test]
@@ -348,7 +348,7 @@ mod tests {
         let rule = |allow, text: &str| Rule { allow, ..Rule::parse(text).unwrap() };
         let (allow, deny) = (|text: &str| rule(true, text), |text: &str| rule(false, text));
         let left = |rules: &[Rule]| {
-            let list = List::of(rules).map_err(|error| error.to_string())?;
+            let list = V1DeviceList::from_rules(rules).map_err(|error| error.to_string())?;
             let exceptions: Vec<String> = list.exceptions.iter().map(Rule::text).collect();
             Ok::<_, String>((list.allows_others, exceptions.join(", ")))
         };

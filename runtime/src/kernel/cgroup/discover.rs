@@ -15,7 +15,7 @@ pub(super) const ROOT: &str = "/sys/fs/cgroup";
 const PAGE: usize = 4096;
 
 /// The controllers of version 1, in the order in which their combinations are named.
-const KNOWN: [&str; 14] = [
+const V1_CONTROLLERS: [&str; 14] = [
     "cpu",
     "cpuacct",
     "cpuset",
@@ -83,19 +83,19 @@ impl Hierarchy {
 
 /// Set before this process goes on in a cgroup namespace of its own, from which it would not find them as they are, and by a shim,
 /// which would look for them again and again.
-pub(super) static REMEMBERED: OnceLock<Vec<Hierarchy>> = OnceLock::new();
+pub(super) static CACHED_HIERARCHIES: OnceLock<Vec<Hierarchy>> = OnceLock::new();
 
 /// All hierarchies of this host; in rootless mode only the delegated part, which is often empty. May move this process
 /// into a delegated scope.
 pub(crate) fn hierarchies() -> Result<Vec<Hierarchy>> {
-    if let Some(known) = REMEMBERED.get() {
+    if let Some(known) = CACHED_HIERARCHIES.get() {
         return Ok(known.clone());
     }
     let mut found = mounted()?;
     let own = || fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let is_users = in_user_namespace();
     if is_users {
-        found = users_part(found, own);
+        found = rootless_hierarchies(found, own);
     }
     for hierarchy in found.iter_mut().filter(|hierarchy| hierarchy.unified) {
         let path = hierarchy.base.join("cgroup.controllers");
@@ -119,13 +119,13 @@ pub(super) fn mounted() -> Result<Vec<Hierarchy>> {
     let table = Path::new("/proc/self/mountinfo");
     // One line for each that the kernel has.
     let all = fs::read_to_string("/proc/self/cgroup").map_or(usize::MAX, |own| own.lines().count());
-    let read = fs::File::open(table).and_then(|file| first_of(BufReader::with_capacity(PAGE, file), all));
+    let read = fs::File::open(table).and_then(|file| read_hierarchies(BufReader::with_capacity(PAGE, file), all));
     read.map_err(cgroup_error("look for", table))
 }
 
 /// The part of the host's hierarchies that is delegated to a rootless user. If there is none, the user's systemd may
 /// provide a scope that has one.
-fn users_part(found: Vec<Hierarchy>, own: impl Fn() -> String) -> Vec<Hierarchy> {
+fn rootless_hierarchies(found: Vec<Hierarchy>, own: impl Fn() -> String) -> Vec<Hierarchy> {
     /// A second caller finds the process already moved by the first.
     static MOVED: Mutex<()> = Mutex::new(());
     let _moved = MOVED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -159,7 +159,7 @@ fn delegated(mut found: Vec<Hierarchy>, own: &str, is_writable: impl Fn(&Path) -
 
 /// The hierarchies in a table of mounts, which is read no further than to the last of `all` there are: behind them come those of
 /// all containers, and the kernel makes each line when it is asked for.
-fn first_of(table: impl BufRead, all: usize) -> io::Result<Vec<Hierarchy>> {
+fn read_hierarchies(table: impl BufRead, all: usize) -> io::Result<Vec<Hierarchy>> {
     let mut found: Vec<Hierarchy> = Vec::new();
     for line in table.split(b'\n') {
         let Some(hierarchy) = parse(&String::from_utf8_lossy(&line?)) else { continue };
@@ -185,7 +185,7 @@ fn parse(line: &str) -> Option<Hierarchy> {
     let kind = back.next().filter(|kind| matches!(*kind, "cgroup" | "cgroup2"))?;
     let base = PathBuf::from(unescape(front.split(' ').nth(4)?));
     let options: Vec<&str> = back.nth(1).unwrap_or_default().split(',').collect();
-    let known = KNOWN.iter().filter(|known| options.contains(known));
+    let known = V1_CONTROLLERS.iter().filter(|known| options.contains(known));
     base.starts_with(ROOT).then(|| Hierarchy {
         unified: kind == "cgroup2",
         optional: false,
@@ -225,14 +225,14 @@ mod tests {
     use super::*;
 
     fn parse(table: &str) -> Vec<Hierarchy> {
-        first_of(table.as_bytes(), usize::MAX).unwrap_or_default()
+        read_hierarchies(table.as_bytes(), usize::MAX).unwrap_or_default()
     }
 
     #[test]
     fn the_table_is_not_read_beyond_the_last_hierarchy() {
         let (whole, table) = (parse(LEGACY), format!("{LEGACY}\n9 1 0:4 net:[1] /run/a rw - nsfs nsfs rw\n"));
         let mut rest = table.as_bytes();
-        assert_eq!(first_of(&mut rest, whole.len()).unwrap_or_default(), whole);
+        assert_eq!(read_hierarchies(&mut rest, whole.len()).unwrap_or_default(), whole);
         assert!(rest.ends_with(b"nsfs rw\n"));
     }
 
@@ -275,7 +275,7 @@ mod tests {
         let manager = "/sys/fs/cgroup/user.slice/user@7.service";
         let own = "0::/user.slice/user@7.service/app.slice/terminal.scope\n";
         assert_eq!(top(unified, own, manager), Some(PathBuf::from(manager)));
-        // Logged in at a terminal or over the network, he is beside it.
+        // Logged in at a terminal or over the network, the user is outside it.
         assert_eq!(top(unified, "0::/user.slice/session-3.scope\n", manager), None);
         assert_eq!(top(unified, "0::/../other\n", ""), None);
         assert_eq!(top(LEGACY, own, ""), None);

@@ -28,7 +28,7 @@ pub(super) fn memory_and_swap(limits: &CgroupLimits) -> Option<i64> {
 fn apply_legacy(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
     let of_memory = [limits.memory, limits.memory_reservation, limits.memory_swappiness];
     if of_memory.iter().any(Option::is_some) || limits.oom_kill_disable {
-        legacy_memory(&paths.require("memory", "a memory limit")?, limits, warnings)?;
+        apply_legacy_memory(&paths.require("memory", "a memory limit")?, limits, warnings)?;
     }
     if let Some(period) = limits.cpu_period {
         let cpu = paths.require("cpu", "a CPU limit")?;
@@ -42,7 +42,7 @@ fn apply_legacy(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<String>
         let cpu = paths.require("cpu", "a CPU weight")?;
         write(&cpu.join("cpu.shares"), &shares.to_string())?;
     }
-    cpuset(paths, limits)?;
+    apply_cpuset(paths, limits)?;
     if let Some(pids) = limits.pids {
         let directory = paths.require("pids", "a limit of processes")?;
         write(&directory.join("pids.max"), &or_max(pids))?;
@@ -50,7 +50,7 @@ fn apply_legacy(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<String>
     Ok(())
 }
 
-fn legacy_memory(directory: &Path, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
+fn apply_legacy_memory(directory: &Path, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
     let limit = directory.join("memory.limit_in_bytes");
     let both = directory.join("memory.memsw.limit_in_bytes");
     if let Some(memory) = limits.memory {
@@ -83,7 +83,7 @@ fn legacy_memory(directory: &Path, limits: &CgroupLimits, warnings: &mut Vec<Str
     Ok(())
 }
 
-fn cpuset(paths: &Paths, limits: &CgroupLimits) -> Result<()> {
+fn apply_cpuset(paths: &Paths, limits: &CgroupLimits) -> Result<()> {
     if let Some(cpus) = &limits.cpuset_cpus {
         write(&paths.require("cpuset", "a set of CPUs")?.join("cpuset.cpus"), cpus)?;
     }
@@ -128,7 +128,7 @@ fn apply_unified(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<String
         let directory = paths.require("cpu", "a CPU weight")?;
         write(&directory.join("cpu.weight"), &weight_of_shares(shares).to_string())?;
     }
-    cpuset(paths, limits)?;
+    apply_cpuset(paths, limits)?;
     if let Some(pids) = limits.pids {
         let directory = paths.require("pids", "a limit of processes")?;
         write(&directory.join("pids.max"), &or_max(pids))?;
@@ -177,7 +177,7 @@ pub(super) fn inherit_cpuset(directory: &Path) -> Result<()> {
 ///
 /// A cgroup with processes of its own cannot do that, except for the host's root. In a container,
 /// where the root of the name space is an ordinary cgroup, its processes are moved to a leaf.
-pub(super) fn hand_on_controllers(directory: &Path, controllers: &[String], is_root: bool) -> Result<()> {
+pub(super) fn enable_subtree_controllers(directory: &Path, controllers: &[String], is_root: bool) -> Result<()> {
     let file = directory.join("cgroup.subtree_control");
     let handed_on = fs::read_to_string(&file).map_err(cgroup_error("read", &file))?;
     let own_path = directory.join("cgroup.controllers");

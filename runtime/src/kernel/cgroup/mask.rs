@@ -14,13 +14,13 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use skep_common::id_map::in_user_namespace;
 
-use super::discover::{Hierarchy, REMEMBERED, ROOT, hierarchies, mounted, unescape};
+use super::discover::{CACHED_HIERARCHIES, Hierarchy, ROOT, hierarchies, mounted, unescape};
 use super::{Result, cgroup_error};
 
 /// What libcontainer finds in the place of the hierarchies, until this is dropped.
 #[derive(Debug)]
 #[must_use]
-pub(crate) enum Cover {
+pub(crate) enum CgroupMask {
     /// Version 2 is where they are.
     Detour {
         /// From its root, to a directory that is none of its cgroups.
@@ -32,7 +32,7 @@ pub(crate) enum Cover {
     Apart(File),
 }
 
-impl Cover {
+impl CgroupMask {
     /// Covers them. `directory` is one of the container's own.
     ///
     /// # Errors
@@ -41,23 +41,23 @@ impl Cover {
         let found = hierarchies()?;
         // Where there is no version 2, every process of the machine would be said to be in one from its first mount on.
         let cover = match in_user_namespace() || !found.iter().any(|it| it.unified) && !is_mounted_elsewhere() {
-            true => Self::apart(found),
-            false => Self::by_version_2(directory),
+            true => Self::in_private_namespace(found),
+            false => Self::with_dummy_v2_path(directory),
         };
         cover.map_err(cgroup_error("hide", Path::new(ROOT)))
     }
 
-    fn apart(found: Vec<Hierarchy>) -> io::Result<Self> {
+    fn in_private_namespace(found: Vec<Hierarchy>) -> io::Result<Self> {
         let own = File::open("/proc/self/ns/mnt")?;
         unshare(CloneFlags::CLONE_NEWNS)?;
         let cover = Self::Apart(own);
-        take_away(REMEMBERED.get_or_init(|| found))?;
+        unmount_hierarchies(CACHED_HIERARCHIES.get_or_init(|| found))?;
         Ok(cover)
     }
 
     /// With version 2 libcontainer does not read the table of mounts, which it does for each controller of version 1. It writes
     /// its process to `cgroup.procs` of whatever directory it is named, and there that is /dev/null.
-    fn by_version_2(directory: &Path) -> io::Result<Self> {
+    fn with_dummy_v2_path(directory: &Path) -> io::Result<Self> {
         match symlink("/dev/null", directory.join("cgroup.procs")) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
@@ -74,7 +74,7 @@ impl Cover {
     }
 
     /// What libcontainer is to take for the container's cgroup, unless any name will do.
-    pub(crate) fn detour(&self) -> Option<&Path> {
+    pub(crate) fn dummy_cgroup_path(&self) -> Option<&Path> {
         match self {
             Self::Detour { path, .. } => Some(path),
             Self::Apart(_) => None,
@@ -82,7 +82,7 @@ impl Cover {
     }
 }
 
-impl Drop for Cover {
+impl Drop for CgroupMask {
     fn drop(&mut self) {
         let lifted = match self {
             Self::Detour { is_mounted: false, .. } => Ok(()),
@@ -111,7 +111,7 @@ fn is_mounted_elsewhere() -> bool {
 }
 
 /// Takes the hierarchies out of this mount namespace.
-fn take_away(found: &[Hierarchy]) -> io::Result<()> {
+fn unmount_hierarchies(found: &[Hierarchy]) -> io::Result<()> {
     let unmount = |path: &Path| match umount2(path, MntFlags::MNT_DETACH) {
         Err(nix::Error::EINVAL) => Ok(()),
         unmounted => unmounted,

@@ -35,7 +35,7 @@ use super::config::{BlockLimitKind, CgroupLimits, CgroupPath, Device, Resources}
 use super::error::{KernelError, Result};
 use crate::error_chain::DisplayChain;
 
-pub(crate) use self::mask::Cover;
+pub(crate) use self::mask::CgroupMask;
 pub(crate) use devices::{Rule, default_rules, device_node};
 pub(crate) use discover::{Hierarchy, Layout, hierarchies, unescape};
 pub use stats::{BlockTraffic, Stats, Usage};
@@ -44,19 +44,19 @@ pub use systemd::leave_callers_unit;
 /// The cgroup of the shims, a sibling of the containers' cgroups.
 pub(crate) const SHIMS: &str = "shims";
 /// How long to wait for the freezer, and for killed processes to leave.
-const PATIENCE: Duration = Duration::from_secs(5);
+const FREEZE_AND_KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a process that has ended may still be counted.
-const LEAVING: Duration = Duration::from_millis(500);
+const EXIT_GRACE: Duration = Duration::from_millis(500);
 
 /// A cgroup below a container's own, for a program that is executed there.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Below {
+pub(crate) struct SubCgroup {
     /// Those whose hierarchies it is for; all where none is named.
     controllers: Vec<String>,
     path: PathBuf,
 }
 
-impl Below {
+impl SubCgroup {
     /// Reads `path` or, in version 1, `controller,…:path`. What leads elsewhere is refused.
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let (controllers, path) = text.split_once(':').unwrap_or(("", text));
@@ -118,7 +118,7 @@ impl Paths {
 
     /// As [`Self::find`], for a running container. A rootless container started without delegated cgroups has none,
     /// even if the user has some now.
-    pub(crate) fn of_running(path: &CgroupPath) -> Result<Self> {
+    pub(crate) fn find_for_running(path: &CgroupPath) -> Result<Self> {
         let mut found = Self::find(path)?;
         if in_user_namespace() && !found.directories().any(|directory| directory.exists()) {
             found.hierarchies.clear();
@@ -165,11 +165,11 @@ impl Paths {
     }
 
     fn require(&self, name: &str, wanted: &'static str) -> Result<PathBuf> {
-        self.controller(name).ok_or_else(|| missing(name, wanted))
+        self.controller(name).ok_or_else(|| missing_controller_error(name, wanted))
     }
 
     /// Whether the container has no cgroups, as in rootless mode without delegation.
-    pub(crate) fn is_nowhere(&self) -> bool {
+    pub(crate) fn has_no_cgroups(&self) -> bool {
         self.hierarchies.is_empty()
     }
 
@@ -190,7 +190,7 @@ impl Paths {
         privileged: bool,
         warnings: &mut Vec<String>,
     ) -> Result<()> {
-        self.make()?;
+        self.recreate()?;
         self.limit(&resources.limits, warnings)?;
         // A rootless user can only access devices that the user already has access to, whatever is in /dev.
         if !privileged && !in_user_namespace() {
@@ -200,31 +200,31 @@ impl Paths {
     }
 
     /// Recreates the cgroups, without limits. Existing ones are removed and their processes killed.
-    fn make(&self) -> Result<()> {
-        self.make_once(Self::remove)
+    fn recreate(&self) -> Result<()> {
+        self.recreate_with(Self::remove)
     }
 
     /// The same, but never kills a process.
     ///
     /// # Errors
     /// An existing cgroup has processes.
-    pub(crate) fn make_deserted(&self) -> Result<()> {
-        self.make_once(Self::remove_deserted)
+    pub(crate) fn recreate_if_unused(&self) -> Result<()> {
+        self.recreate_with(Self::remove_unused)
     }
 
-    fn make_once(&self, remove: fn(&Self) -> Result<()>) -> Result<()> {
+    fn recreate_with(&self, remove: fn(&Self) -> Result<()>) -> Result<()> {
         for hierarchy in self.hierarchies.iter().filter(|hierarchy| !hierarchy.optional) {
             let fresh = self.make_directory(hierarchy)?;
             if !fresh {
                 remove(self)?;
-                return self.make_once(remove);
+                return self.recreate_with(remove);
             }
         }
         Ok(())
     }
 
     /// Delegates the container's cgroup to a user, so that a service manager in it can create child cgroups (v2).
-    pub(crate) fn give_to(&self, user: u32, group: u32) -> Result<()> {
+    pub(crate) fn delegate_to(&self, user: u32, group: u32) -> Result<()> {
         for hierarchy in self.hierarchies.iter().filter(|hierarchy| hierarchy.unified && !hierarchy.optional) {
             let directory = self.directory(hierarchy);
             for name in ["", "cgroup.procs", "cgroup.subtree_control", "cgroup.threads"] {
@@ -258,7 +258,7 @@ impl Paths {
     /// Writes into a file of a controller, which `wanted` needs: it has one name in version 1 and one in version 2, or none
     /// where the version cannot do it.
     pub(crate) fn set(&self, controller: &str, files: &[String; 2], value: &str, wanted: &'static str) -> Result<()> {
-        let hierarchy = self.hierarchy_of(controller).ok_or_else(|| missing(controller, wanted))?;
+        let hierarchy = self.hierarchy_of(controller).ok_or_else(|| missing_controller_error(controller, wanted))?;
         match &files[usize::from(hierarchy.unified)] {
             file if file.is_empty() => {
                 let version = if hierarchy.unified { 2 } else { 1 };
@@ -275,7 +275,7 @@ impl Paths {
     }
 
     /// Makes the cgroups that are not there yet. Of those that are, nothing is changed.
-    pub(crate) fn complete(&self) -> Result<()> {
+    pub(crate) fn create_missing(&self) -> Result<()> {
         let mut hierarchies = self.hierarchies.iter().filter(|hierarchy| !hierarchy.optional);
         hierarchies.try_for_each(|hierarchy| self.make_directory(hierarchy).map(drop))
     }
@@ -286,7 +286,7 @@ impl Paths {
         let mut fresh = false;
         for part in self.parent.iter().chain([&self.name]) {
             if self.version == 2 && hierarchy.unified {
-                limits::hand_on_controllers(&path, &hierarchy.controllers, path == hierarchy.base)?;
+                limits::enable_subtree_controllers(&path, &hierarchy.controllers, path == hierarchy.base)?;
             }
             path.push(part);
             fresh = match fs::create_dir(&path) {
@@ -310,10 +310,10 @@ impl Paths {
     }
 
     /// The same for the cgroups below the container's own that are named, the last one for a hierarchy.
-    pub(crate) fn join_handles_below(&self, below: &[Below]) -> Result<Vec<OwnedFd>> {
-        let unknown = |below: &&Below| !self.hierarchies.iter().any(|hierarchy| below.is_in(hierarchy));
+    pub(crate) fn join_handles_below(&self, below: &[SubCgroup]) -> Result<Vec<OwnedFd>> {
+        let unknown = |below: &&SubCgroup| !self.hierarchies.iter().any(|hierarchy| below.is_in(hierarchy));
         if let Some(unknown) = below.iter().find(unknown) {
-            return Err(missing(&unknown.controllers.join(","), "a cgroup below the container's"));
+            return Err(missing_controller_error(&unknown.controllers.join(","), "a cgroup below the container's"));
         }
         let mut handles = Vec::with_capacity(self.hierarchies.len());
         for hierarchy in &self.hierarchies {
@@ -385,15 +385,15 @@ impl Paths {
 
     /// Kills what is left and removes the cgroups. Nothing there is no error.
     pub(crate) fn remove(&self) -> Result<()> {
-        self.remove_within(PATIENCE, || self.kill_held())
+        self.remove_within(FREEZE_AND_KILL_TIMEOUT, || self.freeze_and_kill())
     }
 
     /// Removes the cgroups.
     ///
     /// # Errors
     /// A cgroup still has processes.
-    pub(crate) fn remove_deserted(&self) -> Result<()> {
-        self.remove_within(LEAVING, || Ok(()))
+    pub(crate) fn remove_unused(&self) -> Result<()> {
+        self.remove_within(EXIT_GRACE, || Ok(()))
     }
 
     /// Removes the cgroups unless they have processes or children, which are then another program's.
@@ -427,7 +427,7 @@ impl Paths {
     }
 
     /// Kills every process. Held meanwhile, so that none forks faster than it is killed, they are dead as soon as let go.
-    fn kill_held(&self) -> Result<()> {
+    fn freeze_and_kill(&self) -> Result<()> {
         if let Err(error) = self.set_frozen(true) {
             tracing::debug!(%error, "cannot freeze the processes before killing them");
         }
@@ -444,7 +444,7 @@ impl Paths {
     /// No freezer on this host, or it did not get there within 5 seconds (it is thawed again then).
     pub fn freeze(&self) -> Result<()> {
         let path = self.set_frozen(true)?;
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + FREEZE_AND_KILL_TIMEOUT;
         loop {
             let state = fs::read_to_string(&path).map_err(cgroup_error("read", &path))?;
             if state.trim() == "FROZEN" || state.lines().any(|line| line == "frozen 1") {
@@ -486,7 +486,8 @@ impl Paths {
             return Ok((state.clone(), state));
         }
         let unified = self.hierarchies.iter().find(|hierarchy| hierarchy.unified);
-        let directory = unified.map(|h| self.directory(h)).ok_or_else(|| missing("freezer", "pause"))?;
+        let directory =
+            unified.map(|h| self.directory(h)).ok_or_else(|| missing_controller_error("freezer", "pause"))?;
         Ok((directory.join("cgroup.freeze"), directory.join("cgroup.events")))
     }
 
@@ -521,26 +522,26 @@ impl Paths {
 /// on. The caller must be single-threaded.
 ///
 /// Where that cannot be done, it stays: whatever else is to be done there will say why.
-pub(crate) fn leave_callers(parent: &str, others: &[i32]) {
+pub(crate) fn move_to_shim_cgroup(parent: &str, others: &[i32]) {
     if let Ok(found) = hierarchies() {
-        discover::REMEMBERED.get_or_init(|| found);
+        discover::CACHED_HIERARCHIES.get_or_init(|| found);
     }
     let moved = Paths::find(&CgroupPath { parent: parent.to_owned(), name: SHIMS.to_owned() }).and_then(|shims| {
         let handles = shims.join_handles().or_else(|_| {
-            shims.complete()?;
+            shims.create_missing()?;
             shims.join_handles()
         })?;
         join(&handles).map_err(cgroup_error("join", Path::new(SHIMS)))?;
         Ok(handles)
     });
     match moved {
-        Ok(handles) => others.iter().for_each(|pid| take_along(&handles, *pid)),
+        Ok(handles) => others.iter().for_each(|pid| move_process(&handles, *pid)),
         Err(error) => tracing::warn!(error = %DisplayChain(&error), "cannot leave the caller's cgroups"),
     }
 }
 
 /// Has another process join, too.
-fn take_along(handles: &[OwnedFd], pid: i32) {
+fn move_process(handles: &[OwnedFd], pid: i32) {
     let number = pid.to_string();
     let joined = handles.iter().try_for_each(|handle| nix::unistd::write(handle, number.as_bytes()).map(drop));
     if let Err(errno) = joined {
@@ -557,7 +558,7 @@ pub(crate) fn join(handles: &[impl AsFd]) -> io::Result<()> {
 }
 
 /// Why what is `wanted` cannot be had.
-fn missing(controller: &str, wanted: &'static str) -> KernelError {
+fn missing_controller_error(controller: &str, wanted: &'static str) -> KernelError {
     match in_user_namespace() {
         true => KernelError::NotDelegated { wanted },
         false => KernelError::NoController { controller: controller.to_owned(), wanted },
@@ -579,19 +580,19 @@ fn collect_processes(directory: &Path, found: &mut Vec<i32>) -> Result<()> {
     let path = directory.join("cgroup.procs");
     match fs::read_to_string(&path) {
         Ok(list) => found.extend(list.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 0)),
-        Err(error) if gone(&error) => return Ok(()),
+        Err(error) if is_gone(&error) => return Ok(()),
         // A cgroup of threads: its processes are listed above it.
         Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => {}
         Err(error) => return Err(cgroup_error("read", &path)(error)),
     }
     match subdirectories(directory) {
         Ok(below) => below.iter().try_for_each(|path| collect_processes(path, found)),
-        Err(error) if gone(&error) => Ok(()),
+        Err(error) if is_gone(&error) => Ok(()),
         Err(error) => Err(cgroup_error("read", directory)(error)),
     }
 }
 
-fn gone(error: &io::Error) -> bool {
+fn is_gone(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(libc::ENODEV)
 }
 
@@ -599,17 +600,17 @@ fn gone(error: &io::Error) -> bool {
 fn remove_tree(directory: &Path) -> Result<()> {
     match fs::remove_dir(directory) {
         Ok(()) => return Ok(()),
-        Err(error) if gone(&error) => return Ok(()),
+        Err(error) if is_gone(&error) => return Ok(()),
         Err(_) => {}
     }
     match subdirectories(directory) {
         Ok(below) => below.iter().try_for_each(|path| remove_tree(path))?,
-        Err(error) if gone(&error) => return Ok(()),
+        Err(error) if is_gone(&error) => return Ok(()),
         Err(error) => return Err(cgroup_error("read", directory)(error)),
     }
     match fs::remove_dir(directory) {
         Ok(()) => Ok(()),
-        Err(error) if gone(&error) => Ok(()),
+        Err(error) if is_gone(&error) => Ok(()),
         Err(error) => Err(cgroup_error("remove", directory)(error)),
     }
 }
@@ -680,7 +681,7 @@ mod tests {
         let paths = fresh("along");
         paths.create(&Resources::default(), &[], true, &mut Vec::new()).unwrap();
         let mut child = std::process::Command::new("/bin/sleep").arg("600").spawn().unwrap();
-        take_along(&paths.join_handles().unwrap(), child.id() as i32);
+        move_process(&paths.join_handles().unwrap(), child.id() as i32);
         let there = paths.processes().unwrap();
         child.kill().unwrap();
         child.wait().unwrap();

@@ -24,13 +24,13 @@ pub(super) fn apply(paths: &Paths, runtime: Option<u64>, period: Option<u64>) ->
     }
     let Some(runtime) = runtime else { return Ok(()) };
     let ancestors = own.ancestors().skip(1).take(paths.parent.len()).map(Path::to_owned).collect::<Vec<_>>();
-    make_room(&own, &ancestors, runtime * SECOND / period.unwrap_or(SECOND).max(1));
+    raise_ancestor_runtime(&own, &ancestors, runtime * SECOND / period.unwrap_or(SECOND).max(1));
     write(&own.join(RUNTIME), &runtime.to_string())
 }
 
 /// Has each of our own cgroups above `own`, the nearest first, allow what its children need. Where the machine has no more, the
 /// kernel will say so of the container's own.
-fn make_room(own: &Path, ancestors: &[PathBuf], runtime: u64) {
+fn raise_ancestor_runtime(own: &Path, ancestors: &[PathBuf], runtime: u64) {
     let mut needed = Vec::new();
     let (mut below, mut wanted) = (own, runtime);
     for ancestor in ancestors {

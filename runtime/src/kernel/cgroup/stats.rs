@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::limits::read_number;
-use super::{KernelError, Paths, Result, missing};
+use super::{KernelError, Paths, Result, missing_controller_error};
 
 /// Counters of one container. What the kernel does not offer is zero.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,7 +92,7 @@ impl Paths {
     /// # Errors
     /// The container has no cgroup (any more).
     pub fn stats(&self) -> Result<Stats> {
-        self.check_counted()?;
+        self.check_has_cgroup()?;
         Ok(if self.version() == 1 { self.legacy_stats() } else { self.unified_stats() })
     }
 
@@ -101,7 +101,7 @@ impl Paths {
     /// # Errors
     /// As [`Self::stats`].
     pub(crate) fn usage(&self) -> Result<Usage> {
-        self.check_counted()?;
+        self.check_has_cgroup()?;
         let mut usage = Usage::default();
         let (memory, inactive) = match self.version() {
             1 => {
@@ -109,24 +109,25 @@ impl Paths {
                 ("memory.usage_in_bytes", "total_inactive_file")
             }
             _ => {
-                let directory = self.unified();
-                usage.cpu_ns = directory.map_or(0, |at| keyed(&at.join("cpu.stat"), "usage_usec")).saturating_mul(1000);
+                let directory = self.unified_directory();
+                usage.cpu_ns =
+                    directory.map_or(0, |at| read_keyed_value(&at.join("cpu.stat"), "usage_usec")).saturating_mul(1000);
                 ("memory.current", "inactive_file")
             }
         };
         if let Some(directory) = self.controller("memory") {
-            let inactive = keyed(&directory.join("memory.stat"), inactive);
+            let inactive = read_keyed_value(&directory.join("memory.stat"), inactive);
             usage.memory_bytes = read_number(&directory.join(memory)).saturating_sub(inactive);
         }
-        for traffic in self.blocks() {
+        for traffic in self.block_traffic() {
             *(if traffic.is_written { &mut usage.written_bytes } else { &mut usage.read_bytes }) += traffic.bytes;
         }
         Ok(usage)
     }
 
-    fn check_counted(&self) -> Result<()> {
-        if self.is_nowhere() {
-            return Err(missing("cpuacct", "counting what a container uses"));
+    fn check_has_cgroup(&self) -> Result<()> {
+        if self.has_no_cgroups() {
+            return Err(missing_controller_error("cpuacct", "counting what a container uses"));
         }
         match self.directories().any(|directory| directory.exists()) {
             true => Ok(()),
@@ -135,11 +136,11 @@ impl Paths {
     }
 
     /// Where the kernel counts processors with version 2, whether or not a controller is handed on.
-    fn unified(&self) -> Option<PathBuf> {
+    fn unified_directory(&self) -> Option<PathBuf> {
         self.hierarchies.iter().find(|hierarchy| hierarchy.unified).map(|hierarchy| self.directory(hierarchy))
     }
 
-    fn blocks(&self) -> Vec<BlockTraffic> {
+    fn block_traffic(&self) -> Vec<BlockTraffic> {
         if self.version() != 1 {
             let text = self.controller("io").and_then(|at| fs::read_to_string(at.join("io.stat")).ok());
             return unified_blocks(&text.unwrap_or_default());
@@ -161,7 +162,7 @@ impl Paths {
             1 => "memory.oom_control",
             _ => "memory.events",
         };
-        self.controller("memory").map_or(0, |directory| keyed(&directory.join(file), "oom_kill"))
+        self.controller("memory").map_or(0, |directory| read_keyed_value(&directory.join(file), "oom_kill"))
     }
 
     fn legacy_stats(&self) -> Stats {
@@ -173,45 +174,45 @@ impl Paths {
         }
         if let Some(directory) = self.controller("cpu") {
             let text = fs::read_to_string(directory.join("cpu.stat")).unwrap_or_default();
-            stats.cpu_periods = number(&text, "nr_periods");
-            stats.cpu_throttled_periods = number(&text, "nr_throttled");
-            stats.cpu_throttled_ns = number(&text, "throttled_time");
+            stats.cpu_periods = keyed_value(&text, "nr_periods");
+            stats.cpu_throttled_periods = keyed_value(&text, "nr_throttled");
+            stats.cpu_throttled_ns = keyed_value(&text, "throttled_time");
         }
         if let Some(directory) = self.controller("memory") {
             stats.memory_usage = read_number(&directory.join("memory.usage_in_bytes"));
             stats.memory_max_usage = read_number(&directory.join("memory.max_usage_in_bytes"));
             stats.memory_failures = read_number(&directory.join("memory.failcnt"));
-            stats.memory_details = all_keyed(&directory.join("memory.stat"));
+            stats.memory_details = read_keyed_values(&directory.join("memory.stat"));
             stats.memory_inactive_file = stats.memory_details.get("total_inactive_file").copied().unwrap_or(0);
             let limit = read_number(&directory.join("memory.limit_in_bytes"));
             stats.memory_limit = if limit > LEGACY_UNLIMITED { u64::MAX } else { limit };
         }
-        stats.blocks = self.blocks();
+        stats.blocks = self.block_traffic();
         self.pids_stats(&mut stats);
         stats
     }
 
     fn unified_stats(&self) -> Stats {
         let mut stats = Stats::default();
-        if let Some(directory) = self.unified() {
+        if let Some(directory) = self.unified_directory() {
             let text = fs::read_to_string(directory.join("cpu.stat")).unwrap_or_default();
-            let nanoseconds = |name: &str| number(&text, name).saturating_mul(1000);
+            let nanoseconds = |name: &str| keyed_value(&text, name).saturating_mul(1000);
             stats.cpu_usage_ns = nanoseconds("usage_usec");
             stats.cpu_user_ns = nanoseconds("user_usec");
             stats.cpu_system_ns = nanoseconds("system_usec");
-            stats.cpu_periods = number(&text, "nr_periods");
-            stats.cpu_throttled_periods = number(&text, "nr_throttled");
+            stats.cpu_periods = keyed_value(&text, "nr_periods");
+            stats.cpu_throttled_periods = keyed_value(&text, "nr_throttled");
             stats.cpu_throttled_ns = nanoseconds("throttled_usec");
         }
         if let Some(directory) = self.controller("memory") {
             stats.memory_usage = read_number(&directory.join("memory.current"));
             stats.memory_max_usage = read_number(&directory.join("memory.peak"));
-            stats.memory_failures = keyed(&directory.join("memory.events"), "oom");
-            stats.memory_details = all_keyed(&directory.join("memory.stat"));
+            stats.memory_failures = read_keyed_value(&directory.join("memory.events"), "oom");
+            stats.memory_details = read_keyed_values(&directory.join("memory.stat"));
             stats.memory_inactive_file = stats.memory_details.get("inactive_file").copied().unwrap_or(0);
             stats.memory_limit = read_number(&directory.join("memory.max"));
         }
-        stats.blocks = self.blocks();
+        stats.blocks = self.block_traffic();
         self.pids_stats(&mut stats);
         stats
     }
@@ -225,11 +226,11 @@ impl Paths {
 }
 
 /// The number behind `key` in a file of `key number` lines.
-fn keyed(path: &Path, key: &str) -> u64 {
-    number(&fs::read_to_string(path).unwrap_or_default(), key)
+fn read_keyed_value(path: &Path, key: &str) -> u64 {
+    keyed_value(&fs::read_to_string(path).unwrap_or_default(), key)
 }
 
-fn number(text: &str, key: &str) -> u64 {
+fn keyed_value(text: &str, key: &str) -> u64 {
     text.lines()
         .filter_map(|line| line.split_once(' '))
         .find(|(name, _)| *name == key)
@@ -238,14 +239,14 @@ fn number(text: &str, key: &str) -> u64 {
 }
 
 /// All numbers of such a file.
-fn all_keyed(path: &Path) -> BTreeMap<String, u64> {
+fn read_keyed_values(path: &Path) -> BTreeMap<String, u64> {
     let text = fs::read_to_string(path).unwrap_or_default();
     let lines = text.lines().filter_map(|line| line.split_once(' '));
     lines.filter_map(|(name, number)| Some((name.to_owned(), number.trim().parse().ok()?))).collect()
 }
 
 /// `8:0`
-fn device(text: &str) -> Option<(u32, u32)> {
+fn parse_device_number(text: &str) -> Option<(u32, u32)> {
     let (major, minor) = text.split_once(':')?;
     Some((major.parse().ok()?, minor.parse().ok()?))
 }
@@ -254,7 +255,7 @@ fn device(text: &str) -> Option<(u32, u32)> {
 fn legacy_blocks(text: &str) -> Vec<BlockTraffic> {
     let traffic = |line: &str| {
         let mut words = line.split(' ');
-        let (major, minor) = device(words.next()?)?;
+        let (major, minor) = parse_device_number(words.next()?)?;
         let is_written = match words.next()? {
             "Read" => false,
             "Write" => true,
@@ -269,7 +270,7 @@ fn legacy_blocks(text: &str) -> Vec<BlockTraffic> {
 fn unified_blocks(text: &str) -> Vec<BlockTraffic> {
     let traffic = |line: &str| {
         let (number, counters) = line.split_once(' ')?;
-        let (major, minor) = device(number)?;
+        let (major, minor) = parse_device_number(number)?;
         let bytes = |key: &str| counters.split(' ').find_map(|word| word.strip_prefix(key)?.parse().ok()).unwrap_or(0);
         Some([("rbytes=", false), ("wbytes=", true)].map(|(key, is_written)| BlockTraffic {
             major,

@@ -21,25 +21,25 @@ use skep_common::dbus::{Bus, Failure, Object, Text};
 pub(crate) use skep_common::dbus::{Property, Value};
 use skep_common::id_map::IdMap;
 
-use super::block::spread;
+use super::block::to_v2_weight;
 use super::limits::{memory_and_swap, weight_of_shares};
 use super::{CgroupLimits, CgroupPath, KernelError, Result, Rule};
 use crate::kernel::sys::{self, Fork};
 use crate::kernel::{process, status};
 
 /// The slice of a scope if none is specified.
-const USUAL_SLICE: &str = "system.slice";
+const DEFAULT_SLICE: &str = "system.slice";
 /// The prefix of a scope's name if none is specified.
-const USUAL_PREFIX: &str = "skep";
+const DEFAULT_PREFIX: &str = "skep";
 /// Where systemd listens to root.
-const DIRECT: &str = "/run/systemd/private";
+const PRIVATE_SOCKET: &str = "/run/systemd/private";
 const SYSTEMD: Object = Object {
     name: "org.freedesktop.systemd1",
     path: "/org/freedesktop/systemd1",
     interface: "org.freedesktop.systemd1.Manager",
 };
 /// How long an answer may take, and a scope that systemd has agreed to make: a machine that boots has its hands full.
-const PATIENCE: Duration = Duration::from_secs(30);
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A scope of systemd's, in which a container's processes are.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,7 +52,7 @@ pub(crate) struct Scope {
 
 /// Keeps a scope until the container's first process is there: one without processes ends at once.
 #[derive(Debug)]
-pub(crate) struct Holder {
+pub(crate) struct ScopePlaceholder {
     pid: Pid,
     _channel: OwnedFd,
 }
@@ -65,8 +65,8 @@ impl Scope {
     pub(crate) fn parse(id: &str, text: &str) -> Result<Self> {
         let parts: Vec<&str> = text.split(':').collect();
         let (slice, prefix, name) = match parts.as_slice() {
-            [""] => (USUAL_SLICE, USUAL_PREFIX, id),
-            ["", prefix, name] => (USUAL_SLICE, *prefix, *name),
+            [""] => (DEFAULT_SLICE, DEFAULT_PREFIX, id),
+            ["", prefix, name] => (DEFAULT_SLICE, *prefix, *name),
             [slice, prefix, name] => (*slice, *prefix, *name),
             _ => {
                 return Err(KernelError::Config(format!(
@@ -102,9 +102,10 @@ impl Scope {
     ///
     /// # Errors
     /// [`KernelError::NoSystemd`], or it refuses.
-    pub(crate) fn start(&self, container: &str, properties: Vec<Property>) -> Result<Holder> {
+    pub(crate) fn start(&self, container: &str, properties: Vec<Property>) -> Result<ScopePlaceholder> {
         let mut bus = connect().map_err(|failure| self.failed("start", failure))?;
-        let holder = Holder::new().map_err(|source| KernelError::System { call: "fork (for a scope)", source })?;
+        let holder =
+            ScopePlaceholder::new().map_err(|source| KernelError::System { call: "fork (for a scope)", source })?;
         let own = [
             ("Description", Value::Text(format!("container {container}"))),
             ("Slice", Value::Text(self.slice.clone())),
@@ -127,12 +128,12 @@ impl Scope {
         let started = match start() {
             // One that has failed is kept for people to look at.
             Err(Failure::Refused { head, .. }) if head.contains("UnitExists") => {
-                self.let_go("ResetFailedUnit", None);
+                self.call_cleanup_method("ResetFailedUnit", None);
                 start()
             }
             started => started,
         };
-        let arrived = started.and_then(|()| await_arrival(&self.name, holder.pid, || Ok(())));
+        let arrived = started.and_then(|()| wait_until_in_scope(&self.name, holder.pid, || Ok(())));
         arrived.map_err(|failure| self.failed("start", failure))?;
         Ok(holder)
     }
@@ -155,12 +156,12 @@ impl Scope {
 
     /// Stops the empty scope and makes systemd forget it.
     pub(crate) fn forget(&self) {
-        self.let_go("StopUnit", Some("replace"));
-        self.let_go("ResetFailedUnit", None);
+        self.call_cleanup_method("StopUnit", Some("replace"));
+        self.call_cleanup_method("ResetFailedUnit", None);
     }
 
     /// That systemd knows of no such scope is as good, and without systemd there is nothing to let go.
-    fn let_go(&self, method: &str, mode: Option<&str>) {
+    fn call_cleanup_method(&self, method: &str, mode: Option<&str>) {
         let ask = || {
             let mut body = Text::default();
             body.string(&self.name);
@@ -183,8 +184,8 @@ impl Scope {
 }
 
 /// Waits until a process is in its scope: systemd only says that it will. `check` is an error once it will not.
-fn await_arrival(scope: &str, pid: Pid, mut check: impl FnMut() -> Result<(), Failure>) -> Result<(), Failure> {
-    let end = Instant::now() + PATIENCE;
+fn wait_until_in_scope(scope: &str, pid: Pid, mut check: impl FnMut() -> Result<(), Failure>) -> Result<(), Failure> {
+    let end = Instant::now() + SYSTEMD_TIMEOUT;
     let place = format!("/{scope}");
     loop {
         let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
@@ -207,13 +208,13 @@ fn await_arrival(scope: &str, pid: Pid, mut check: impl FnMut() -> Result<(), Fa
 pub(super) fn enter_users_scope() -> Result<(), Failure> {
     // The user is root in this namespace; systemd sees the outside uid.
     let user = IdMap::of_users().outside(geteuid().as_raw()).ok_or(io::Error::from(io::ErrorKind::NotFound))?;
-    enter_scope(Bus::connect_to(Path::new(&format!("/run/user/{user}/systemd/private")), user, PATIENCE)?)
+    enter_scope(Bus::connect_to(Path::new(&format!("/run/user/{user}/systemd/private")), user, SYSTEMD_TIMEOUT)?)
 }
 
 /// Has the machine's systemd, if there is one, take this process out of the session or the service that it was started from: it
 /// would be killed at their end.
 pub fn leave_callers_unit() {
-    if let Ok(bus) = Bus::connect_to(Path::new(DIRECT), geteuid().as_raw(), PATIENCE)
+    if let Ok(bus) = Bus::connect_to(Path::new(PRIVATE_SOCKET), geteuid().as_raw(), SYSTEMD_TIMEOUT)
         && let Err(failure) = enter_scope(bus)
     {
         tracing::warn!(%failure, "cannot leave the caller's systemd unit; this process may be killed with it");
@@ -223,7 +224,7 @@ pub fn leave_callers_unit() {
 /// Asks for a scope of this process' own, and waits until it is there.
 fn enter_scope(mut bus: Bus) -> Result<(), Failure> {
     let own = process::own_id();
-    let name = format!("{USUAL_PREFIX}-{}-{}.scope", own.pid, own.start_time);
+    let name = format!("{DEFAULT_PREFIX}-{}-{}.scope", own.pid, own.start_time);
     let mut body = Text::default();
     body.string(&name);
     body.string("fail");
@@ -235,7 +236,7 @@ fn enter_scope(mut bus: Bus) -> Result<(), Failure> {
     ]);
     body.nothing();
     bus.call(&SYSTEMD, "StartTransientUnit", "ssa(sv)a(sa(sv))", body)?;
-    await_arrival(&name, Pid::from_raw(own.pid), || {
+    wait_until_in_scope(&name, Pid::from_raw(own.pid), || {
         let mut body = Text::default();
         body.string(&name);
         bus.call(&SYSTEMD, "GetUnit", "s", body)
@@ -244,13 +245,13 @@ fn enter_scope(mut bus: Bus) -> Result<(), Failure> {
 
 /// Connects to systemd itself or, where that cannot be, to the bus.
 fn connect() -> Result<Bus, Failure> {
-    Bus::connect_to(Path::new(DIRECT), geteuid().as_raw(), PATIENCE).or_else(|error| {
-        let error = io::Error::new(error.kind(), format!("{DIRECT}: {error}"));
-        Bus::connect(PATIENCE).map_err(|_| error.into())
+    Bus::connect_to(Path::new(PRIVATE_SOCKET), geteuid().as_raw(), SYSTEMD_TIMEOUT).or_else(|error| {
+        let error = io::Error::new(error.kind(), format!("{PRIVATE_SOCKET}: {error}"));
+        Bus::connect(SYSTEMD_TIMEOUT).map_err(|_| error.into())
     })
 }
 
-impl Holder {
+impl ScopePlaceholder {
     fn new() -> io::Result<Self> {
         let (channel, far_end) = status::pair()?;
         match sys::fork()? {
@@ -267,7 +268,7 @@ impl Holder {
     }
 }
 
-impl Drop for Holder {
+impl Drop for ScopePlaceholder {
     fn drop(&mut self) {
         kill(self.pid, Signal::SIGKILL).ok();
         waitpid(self.pid, None).ok();
@@ -275,16 +276,16 @@ impl Drop for Holder {
 }
 
 /// The limits that systemd knows, in its words for this version of cgroups.
-pub(crate) fn of_limits(version: u8, limits: &CgroupLimits) -> Vec<Property> {
+pub(crate) fn limit_properties(version: u8, limits: &CgroupLimits) -> Vec<Property> {
     // No limit is the greatest number.
     let number = |value: i64| Value::Number(u64::try_from(value).unwrap_or(u64::MAX));
     let is_legacy = version == 1;
     let word = |legacy: &'static str, unified: &'static str| if is_legacy { legacy } else { unified };
     let shares = limits.cpu_shares.map(|shares| if is_legacy { shares } else { weight_of_shares(shares) });
-    let block = limits.blkio_weight.map(u64::from).map(|weight| if is_legacy { weight } else { spread(weight) });
+    let block = limits.blkio_weight.map(u64::from).map(|weight| if is_legacy { weight } else { to_v2_weight(weight) });
     let swap = memory_and_swap(limits).filter(|_| !is_legacy).zip(limits.memory);
     let swap = swap.map(|(both, memory)| if both < 0 { -1 } else { (both - memory).max(0) });
-    let quota = limits.cpu_quota.map(|quota| per_second(quota, limits.cpu_period.unwrap_or(100_000)));
+    let quota = limits.cpu_quota.map(|quota| quota_per_second(quota, limits.cpu_period.unwrap_or(100_000)));
     let given = [
         (word("MemoryLimit", "MemoryMax"), limits.memory.map(number)),
         ("MemoryLow", limits.memory_reservation.filter(|_| !is_legacy).map(number)),
@@ -298,7 +299,7 @@ pub(crate) fn of_limits(version: u8, limits: &CgroupLimits) -> Vec<Property> {
 }
 
 /// Microseconds of each second, rounded up to what systemd counts by: a hundredth of it.
-fn per_second(quota: i64, period: u64) -> u64 {
+fn quota_per_second(quota: i64, period: u64) -> u64 {
     const UNIT: u64 = 10_000;
     match u64::try_from(quota) {
         Ok(quota) if quota > 0 && period > 0 => {
@@ -310,7 +311,7 @@ fn per_second(quota: i64, period: u64) -> u64 {
 
 /// The devices, which systemd would allow anew otherwise: of version 1 it manages them. In version 2 a program does, which is
 /// there as long as the cgroup is.
-pub(crate) fn of_devices(version: u8, rules: &[Rule]) -> Vec<Property> {
+pub(crate) fn device_properties(version: u8, rules: &[Rule]) -> Vec<Property> {
     let last_of_all = rules.iter().rposition(|rule| rule.kind == 'a');
     if version != 1 || last_of_all.is_some_and(|at| rules[at].allow) {
         return Vec::new();
@@ -318,13 +319,13 @@ pub(crate) fn of_devices(version: u8, rules: &[Rule]) -> Vec<Property> {
     let table = fs::read_to_string("/proc/devices").unwrap_or_default();
     let later = &rules[last_of_all.map_or(0, |at| at + 1)..];
     let allowed = later.iter().filter(|rule| rule.allow);
-    let devices = allowed.filter_map(|rule| Some((device(rule, &table)?, rule.access.clone()))).collect();
+    let devices = allowed.filter_map(|rule| Some((device_specifier(rule, &table)?, rule.access.clone()))).collect();
     vec![("DevicePolicy", Value::Text("strict".to_owned())), ("DeviceAllow", Value::Devices(devices))]
 }
 
 /// What systemd calls the devices of a rule: one by its number, all of a driver by the name that the kernel's `table` has for
 /// it, or all. It has no word for anything else.
-fn device(rule: &Rule, table: &str) -> Option<String> {
+fn device_specifier(rule: &Rule, table: &str) -> Option<String> {
     let (kind, heading) = if rule.kind == 'b' { ("block", "Block devices:") } else { ("char", "Character devices:") };
     match (rule.major, rule.minor) {
         (Some(major), Some(minor)) => Some(format!("/dev/{kind}/{major}:{minor}")),
@@ -376,7 +377,7 @@ mod tests {
         };
         let number = |name, value| (name, Value::Number(value));
         assert_eq!(
-            of_limits(2, &limits),
+            limit_properties(2, &limits),
             [
                 number("MemoryMax", 100),
                 number("MemorySwapMax", 50),
@@ -386,25 +387,25 @@ mod tests {
             ]
         );
         let legacy = [number("MemoryLimit", 100), number("TasksMax", u64::MAX), number("CPUShares", 1024)];
-        assert_eq!(of_limits(1, &limits)[..3], legacy);
-        assert!(of_limits(2, &CgroupLimits::default()).is_empty());
-        assert_eq!([per_second(1, 100_000), per_second(-1, 100_000)], [10_000, u64::MAX]);
+        assert_eq!(limit_properties(1, &limits)[..3], legacy);
+        assert!(limit_properties(2, &CgroupLimits::default()).is_empty());
+        assert_eq!([quota_per_second(1, 100_000), quota_per_second(-1, 100_000)], [10_000, u64::MAX]);
     }
 
     #[test]
     fn devices_have_names_of_their_own() {
         let table = "Character devices:\n  1 mem\n136 pts\n\nBlock devices:\n  1 ramdisk\n";
         let rule = |kind, major, minor| Rule { allow: true, kind, major, minor, access: "rw".to_owned() };
-        let name = |kind, major, minor| device(&rule(kind, major, minor), table);
+        let name = |kind, major, minor| device_specifier(&rule(kind, major, minor), table);
         assert_eq!(name('c', Some(1), Some(3)).as_deref(), Some("/dev/char/1:3"));
         assert_eq!(name('c', Some(136), None).as_deref(), Some("char-pts"));
         assert_eq!(name('b', Some(1), None).as_deref(), Some("block-ramdisk"));
         assert_eq!(name('b', None, None).as_deref(), Some("block-*"));
         assert_eq!(name('b', Some(136), None), None);
         let all = |allow| Rule { allow, ..rule('a', None, None) };
-        assert!(of_devices(1, &[rule('c', Some(1), Some(3)), all(true)]).is_empty());
-        assert!(of_devices(2, &[all(false)]).is_empty());
-        let strict = of_devices(1, &[rule('c', Some(1), Some(5)), all(false), rule('c', Some(1), Some(3))]);
+        assert!(device_properties(1, &[rule('c', Some(1), Some(3)), all(true)]).is_empty());
+        assert!(device_properties(2, &[all(false)]).is_empty());
+        let strict = device_properties(1, &[rule('c', Some(1), Some(5)), all(false), rule('c', Some(1), Some(3))]);
         assert_eq!(strict[1].1, Value::Devices(vec![("/dev/char/1:3".to_owned(), "rw".to_owned())]));
     }
 }

@@ -16,23 +16,23 @@ use super::config::KernelConfig;
 use super::error::{KernelError, Result};
 
 /// Where a process says what confines its next program, below /proc.
-const NEXT_PROGRAM: &str = "self/attr/exec";
+const EXEC_ATTR: &str = "self/attr/exec";
 /// The same for AppArmor since Linux 5.8, where a kernel may have several modules of this kind.
-const OF_APPARMOR: &str = "self/attr/apparmor/exec";
+const APPARMOR_EXEC_ATTR: &str = "self/attr/apparmor/exec";
 /// Where it says the label of the keys that it makes.
-const NEXT_KEYS: &str = "self/attr/keycreate";
+const KEYCREATE_ATTR: &str = "self/attr/keycreate";
 
 /// What confines a program that is about to be executed.
 #[derive(Debug, Clone)]
 pub(crate) struct Confinement {
     /// The host's /proc: in the container there may be anything (CVE-2019-16884, CVE-2025-52881).
     processes: Rc<OwnedFd>,
-    by: By,
+    by: SecurityLabel,
 }
 
 /// By which module, and how.
 #[derive(Debug, Clone)]
-pub(crate) enum By {
+pub(crate) enum SecurityLabel {
     /// A profile's name.
     AppArmor(String),
     /// A label.
@@ -44,45 +44,47 @@ impl Confinement {
     ///
     /// # Errors
     /// The container asks for what this host does not have.
-    pub(crate) fn of(config: &KernelConfig, warnings: &mut Vec<String>) -> Result<Option<Self>> {
+    pub(crate) fn for_container(config: &KernelConfig, warnings: &mut Vec<String>) -> Result<Option<Self>> {
         let by = match apparmor::profile(&config.apparmor, warnings)? {
-            Some(profile) => By::AppArmor(profile),
-            None if !config.label.is_empty() => By::Selinux(config.label.clone()),
+            Some(profile) => SecurityLabel::AppArmor(profile),
+            None if !config.label.is_empty() => SecurityLabel::Selinux(config.label.clone()),
             None => return Ok(None),
         };
-        Self::by(by).map(Some)
+        Self::with_label(by).map(Some)
     }
 
-    /// As [`of`](Self::of), where it is known what by.
+    /// As [`for_container`](Self::of), where it is known what by.
     ///
     /// # Errors
     /// There is no /proc.
-    pub(crate) fn by(by: By) -> Result<Self> {
+    pub(crate) fn with_label(by: SecurityLabel) -> Result<Self> {
         let processes = open("/proc", OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())
             .map_err(|error| KernelError::System { call: "open (of /proc)", source: error.into() })?;
         Ok(Self { processes: Rc::new(processes), by })
     }
 
     /// The descriptor that [`enter`](Self::enter) needs.
-    pub(crate) fn processes(&self) -> BorrowedFd<'_> {
+    pub(crate) fn proc_fd(&self) -> BorrowedFd<'_> {
         self.processes.as_fd()
     }
 
     /// Has the program confined that this process executes next, and the keys that it makes from now on.
     pub(crate) fn enter(&self) -> io::Result<()> {
         match &self.by {
-            By::AppArmor(profile) => {
+            SecurityLabel::AppArmor(profile) => {
                 let words = format!("exec {profile}");
-                match self.say(OF_APPARMOR, &words) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => self.say(NEXT_PROGRAM, &words),
+                match self.write_attribute(APPARMOR_EXEC_ATTR, &words) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => self.write_attribute(EXEC_ATTR, &words),
                     said => said,
                 }
             }
-            By::Selinux(label) => self.say(NEXT_KEYS, label).and_then(|()| self.say(NEXT_PROGRAM, label)),
+            SecurityLabel::Selinux(label) => {
+                self.write_attribute(KEYCREATE_ATTR, label).and_then(|()| self.write_attribute(EXEC_ATTR, label))
+            }
         }
     }
 
-    fn say(&self, attribute: &str, words: &str) -> io::Result<()> {
+    fn write_attribute(&self, attribute: &str, words: &str) -> io::Result<()> {
         let file = openat(&self.processes, attribute, OFlag::O_WRONLY | OFlag::O_CLOEXEC, Mode::empty())?;
         File::from(file).write_all(words.as_bytes())
     }

@@ -60,7 +60,7 @@ pub(crate) fn labels(id: &str, options: &Options) -> Option<Labels> {
     let configuration = read_to_string("/etc/selinux/config").unwrap_or_default();
     let policy = configuration.lines().find_map(|line| line.trim().strip_prefix("SELINUXTYPE="))?;
     let contexts = read_to_string(format!("/etc/selinux/{}/contexts/lxc_contexts", policy.trim())).ok()?;
-    made_of(&contexts, id, options)
+    labels_from_contexts(&contexts, id, options)
 }
 
 /// What files are called that all containers may use; `None` where containers have no labels.
@@ -68,7 +68,7 @@ pub(crate) fn shared_label() -> Option<String> {
     labels("", &Options::default()).map(|labels| labels.shared)
 }
 
-fn made_of(contexts: &str, id: &str, options: &Options) -> Option<Labels> {
+fn labels_from_contexts(contexts: &str, id: &str, options: &Options) -> Option<Labels> {
     let context = |name: &str| {
         let (_, value) =
             contexts.lines().filter_map(|line| line.split_once('=')).find(|(key, _)| key.trim() == name)?;
@@ -107,13 +107,13 @@ fn categories(id: &str) -> String {
 /// The kernel refuses, or the directory is the system's own: with another label it would not start any more.
 pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
     let path = fs::canonicalize(path)?;
-    if is_of_the_system(&path) {
+    if is_system_path(&path) {
         return Err(io::Error::other(format!("SELinux relabeling of {} is not allowed", path.display())));
     }
     if path.is_dir() {
         let directory = open(&path, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
         let device = fstatat(&directory, ".", AtFlags::empty())?.st_dev;
-        below(directory, device, label)?;
+        relabel_children(directory, device, label)?;
     }
     // The last one: where it has the label, all below it have.
     set(&path, label)
@@ -123,21 +123,21 @@ pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
 ///
 /// # Errors
 /// As [`relabel`].
-pub(crate) fn label_for_good(path: &Path, label: &str) -> io::Result<()> {
-    if has(&fs::canonicalize(path)?, label)? { Ok(()) } else { relabel(path, label) }
+pub(crate) fn relabel_once(path: &Path, label: &str) -> io::Result<()> {
+    if has_label(&fs::canonicalize(path)?, label)? { Ok(()) } else { relabel(path, label) }
 }
 
 /// Labels the directory alone: what is made in it has its type.
 pub(crate) fn set(path: &Path, label: &str) -> io::Result<()> {
-    if has(path, label)? { Ok(()) } else { xattr::set(path, ATTRIBUTE, label.as_bytes()) }
+    if has_label(path, label)? { Ok(()) } else { xattr::set(path, ATTRIBUTE, label.as_bytes()) }
 }
 
-fn has(path: &Path, label: &str) -> io::Result<bool> {
+fn has_label(path: &Path, label: &str) -> io::Result<bool> {
     let now = xattr::get(path, ATTRIBUTE)?;
     Ok(now.is_some_and(|now| now.strip_suffix(b"\0").unwrap_or(&now) == label.as_bytes()))
 }
 
-fn below(directory: OwnedFd, device: libc::dev_t, label: &str) -> io::Result<()> {
+fn relabel_children(directory: OwnedFd, device: libc::dev_t, label: &str) -> io::Result<()> {
     let own = directory.try_clone()?;
     for entry in Dir::from_fd(directory)?.iter() {
         let entry = entry?;
@@ -153,13 +153,13 @@ fn below(directory: OwnedFd, device: libc::dev_t, label: &str) -> io::Result<()>
         set(&Path::new(&descriptor_path(&own)).join(OsStr::from_bytes(name.to_bytes())), label)?;
         if kind_of(&status) == SFlag::S_IFDIR {
             let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-            below(openat(&own, name, flags, Mode::empty())?, device, label)?;
+            relabel_children(openat(&own, name, flags, Mode::empty())?, device, label)?;
         }
     }
     Ok(())
 }
 
-fn is_of_the_system(path: &Path) -> bool {
+fn is_system_path(path: &Path) -> bool {
     const SYSTEM: [&str; 22] = [
         "/", "/bin", "/boot", "/dev", "/etc", "/home", "/lib", "/lib64", "/media", "/mnt", "/opt", "/proc", "/root",
         "/run", "/sbin", "/srv", "/sys", "/tmp", "/usr", "/var", "/var/lib", "/var/log",
@@ -182,7 +182,7 @@ mod tests {
     fn two_containers_have_the_types_of_the_policy_and_categories_of_their_own() {
         let of = |id: &str, options: &[(&str, &str)]| {
             let parts = options.iter().map(|(part, value)| ((*part).to_owned(), (*value).to_owned())).collect();
-            made_of(CONTEXTS, id, &Options { disable: false, parts }).unwrap()
+            labels_from_contexts(CONTEXTS, id, &Options { disable: false, parts }).unwrap()
         };
         let labels = of("0005000affff", &[]);
         assert_eq!(labels.process, "system_u:system_r:container_t:s0:c5,c10");
@@ -194,7 +194,7 @@ mod tests {
         let own = of("0005000a", &[("type", "db_t"), ("level", "s0:c1,c2"), ("filetype", "db_file_t")]);
         assert_eq!(own.process, "system_u:system_r:db_t:s0:c1,c2");
         assert_eq!(own.files, "system_u:object_r:db_file_t:s0:c1,c2");
-        assert_eq!(made_of("", "0005000a", &Options::default()), None);
+        assert_eq!(labels_from_contexts("", "0005000a", &Options::default()), None);
     }
 
     #[test]
@@ -206,18 +206,18 @@ mod tests {
         std::os::unix::fs::symlink("/etc/passwd", inside.join("link")).unwrap();
         let alias = directory.path().join("alias");
         std::os::unix::fs::symlink("a", &alias).unwrap();
-        label_for_good(&alias, "u:r:t:s0").unwrap();
+        relabel_once(&alias, "u:r:t:s0").unwrap();
         for path in ["a", "a/b", "a/b/file", "a/b/link"] {
-            assert!(has(&directory.path().join(path), "u:r:t:s0").unwrap(), "{path}");
+            assert!(has_label(&directory.path().join(path), "u:r:t:s0").unwrap(), "{path}");
         }
-        assert!(!has(Path::new("/etc/passwd"), "u:r:t:s0").unwrap());
+        assert!(!has_label(Path::new("/etc/passwd"), "u:r:t:s0").unwrap());
     }
 
     #[test]
     fn the_system_keeps_its_labels() {
         for path in ["/", "/usr", "/usr/share/x", "/etc", "/home"] {
-            assert!(is_of_the_system(Path::new(path)), "{path}");
+            assert!(is_system_path(Path::new(path)), "{path}");
         }
-        assert!(!is_of_the_system(Path::new("/srv/www")) && !is_of_the_system(Path::new("/home/me/data")));
+        assert!(!is_system_path(Path::new("/srv/www")) && !is_system_path(Path::new("/home/me/data")));
     }
 }

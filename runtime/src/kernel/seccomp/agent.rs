@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use serde_json::Value;
 
 use super::super::error::{KernelError, Result};
-use super::super::status::{self, Report, Step, listen};
+use super::super::status::{self, Report, Step, read_messages};
 use super::super::sys;
 
 /// The agent that handles the system calls for which the filter's action is to notify.
@@ -28,16 +28,16 @@ impl Agent {
     ///
     /// # Errors
     /// Nothing listens at the socket. A failure of the process is left to the next reader of its channel.
-    pub(crate) fn attend(&self, channel: &OwnedFd, report: &mut Report) -> Result<()> {
+    pub(crate) fn send_notify_fd(&self, channel: &OwnedFd, report: &mut Report) -> Result<()> {
         let has_loaded = |report: &Report| matches!(report.step, Some(Step::Filtered(_)));
-        listen(channel, report, |report| report.failure.is_some() || has_loaded(report))
+        read_messages(channel, report, |report| report.failure.is_some() || has_loaded(report))
             .map_err(|source| KernelError::System { call: "recvmsg", source })?;
         let (Some(Step::Filtered(number)), Some(pid)) = (report.step, report.pid) else { return Ok(()) };
         let hand_over = || -> io::Result<()> {
-            let asked_at = sys::copy_of_file(pid, number)?;
+            let asked_at = sys::duplicate_process_fd(pid, number)?;
             let agent = UnixStream::connect(&self.socket)?;
-            status::send(agent.as_fd(), self.about(pid).to_string().as_bytes(), Some(asked_at.as_fd()))?;
-            status::answer(channel)
+            status::send(agent.as_fd(), self.state_for_pid(pid).to_string().as_bytes(), Some(asked_at.as_fd()))?;
+            status::resume_child(channel)
         };
         hand_over().map_err(|source| KernelError::File {
             action: "send the seccomp notification descriptor to the agent at",
@@ -46,7 +46,7 @@ impl Agent {
         })
     }
 
-    fn about(&self, pid: i32) -> Value {
+    fn state_for_pid(&self, pid: i32) -> Value {
         let mut told = self.told.clone();
         for place in ["/pid", "/state/pid"] {
             if let Some(number) = told.pointer_mut(place).filter(|number| **number == 0) {
@@ -67,7 +67,7 @@ mod tests {
     fn who_has_a_number_keeps_it() {
         let about = |init: i32| {
             let told = json!({ "pid": 0, "state": { "pid": init } });
-            Agent { socket: PathBuf::new(), told }.about(7)
+            Agent { socket: PathBuf::new(), told }.state_for_pid(7)
         };
         assert_eq!(about(0), json!({ "pid": 7, "state": { "pid": 7 } }));
         assert_eq!(about(3), json!({ "pid": 7, "state": { "pid": 3 } }));

@@ -9,12 +9,12 @@ use super::super::error::Result;
 use super::invalid;
 use super::profile::{
     ACTION_ALLOW, ACTION_KILL_PROCESS, ACTION_LOG, ACTION_NOTIFY, Architecture, Argument, Comparison, Profile, Rule,
-    errno,
+    errno_action,
 };
 use crate::kernel::sys::FilterInstruction;
 
 /// Name, and numbers on x86_64, i386, aarch64 and arm.
-const NUMBERS: &str = include_str!("syscalls.txt");
+const SYSCALL_TABLE: &str = include_str!("syscalls.txt");
 
 /// The kernel's own limit (BPF_MAXINSNS).
 const INSTRUCTIONS_MAX: usize = 4096;
@@ -29,9 +29,9 @@ const JUMP_GREATER_OR_EQUAL: u16 = 0x35;
 const RETURN: u16 = 0x06;
 
 // struct seccomp_data.
-const NUMBER: u32 = 0;
-const ARCHITECTURE: u32 = 4;
-const ARGUMENTS: u32 = 16;
+const NUMBER_OFFSET: u32 = 0;
+const ARCHITECTURE_OFFSET: u32 = 4;
+const ARGUMENTS_OFFSET: u32 = 16;
 
 /// On x86_64, numbers from here on are those of x32, which is not offered.
 const X32: u32 = 0x4000_0000;
@@ -45,7 +45,7 @@ fn op(code: u16, jump_true: u8, jump_false: u8, operand: u32) -> FilterInstructi
     FilterInstruction { code, jump_true, jump_false, operand }
 }
 
-fn number_of(line: &str, architecture: Architecture) -> Option<(&str, u32)> {
+fn parse_syscall_line(line: &str, architecture: Architecture) -> Option<(&str, u32)> {
     let mut words = line.split(' ');
     let name = words.next()?;
     let column = match architecture {
@@ -61,10 +61,10 @@ fn number_of(line: &str, architecture: Architecture) -> Option<(&str, u32)> {
 pub(super) fn compile(profile: &Profile, capability_set: u64) -> Result<Program> {
     let rules = profile.rules(capability_set)?;
     let default = profile.default_action()?;
-    let mut program = vec![op(LOAD, 0, 0, ARCHITECTURE)];
+    let mut program = vec![op(LOAD, 0, 0, ARCHITECTURE_OFFSET)];
     for architecture in profile.architectures() {
-        let section = section(profile, &rules, default, architecture);
-        program.push(op(JUMP_EQUAL, 1, 0, architecture.audit()));
+        let section = compile_architecture(profile, &rules, default, architecture);
+        program.push(op(JUMP_EQUAL, 1, 0, architecture.audit_arch()));
         program.push(op(JUMP, 0, 0, section.len() as u32));
         program.extend(section);
     }
@@ -79,7 +79,7 @@ pub(super) fn compile(profile: &Profile, capability_set: u64) -> Result<Program>
 }
 
 /// Whether this instruction returns the notify action, which lets an agent decide the call.
-pub(super) fn asks_others(instruction: &FilterInstruction) -> bool {
+pub(super) fn is_notify_return(instruction: &FilterInstruction) -> bool {
     instruction.code == RETURN && instruction.operand == ACTION_NOTIFY
 }
 
@@ -91,8 +91,9 @@ struct Outcome {
     otherwise: u32,
 }
 
-fn section(profile: &Profile, rules: &[Rule], default: u32, architecture: Architecture) -> Program {
-    let mut known: Vec<(&str, u32)> = NUMBERS.lines().filter_map(|line| number_of(line, architecture)).collect();
+fn compile_architecture(profile: &Profile, rules: &[Rule], default: u32, architecture: Architecture) -> Program {
+    let mut known: Vec<(&str, u32)> =
+        SYSCALL_TABLE.lines().filter_map(|line| parse_syscall_line(line, architecture)).collect();
     known.sort_by_key(|(_, number)| *number);
     let names: std::collections::HashSet<&str> = profile.names().collect();
     let private = known.split_off(known.partition_point(|(_, number)| *number < ARM_PRIVATE));
@@ -109,25 +110,25 @@ fn section(profile: &Profile, rules: &[Rule], default: u32, architecture: Archit
     let plain = |action: u32| Outcome { rules: Vec::new(), otherwise: action };
     add(0, plain(default));
     for (name, number) in known.iter().filter(|(_, number)| *number <= newest) {
-        add(*number, outcome(rules, name, default));
+        add(*number, syscall_outcome(rules, name, default));
         add(number + 1, plain(default));
     }
     let is_permissive = matches!(default, ACTION_ALLOW | ACTION_LOG);
-    let unknown = if is_permissive { default } else { errno(libc::ENOSYS) };
+    let unknown = if is_permissive { default } else { errno_action(libc::ENOSYS) };
     add(newest + 1, plain(unknown));
     for (name, number) in private {
-        add(number, outcome(rules, name, default));
+        add(number, syscall_outcome(rules, name, default));
         add(number + 1, plain(unknown));
     }
     if architecture == Architecture::X86_64 {
-        add(X32, plain(errno(libc::ENOSYS)));
+        add(X32, plain(errno_action(libc::ENOSYS)));
     }
-    let mut program = vec![op(LOAD, 0, 0, NUMBER)];
-    program.extend(search(&ranges));
+    let mut program = vec![op(LOAD, 0, 0, NUMBER_OFFSET)];
+    program.extend(compile_binary_search(&ranges));
     program
 }
 
-fn outcome(rules: &[Rule], name: &str, default: u32) -> Outcome {
+fn syscall_outcome(rules: &[Rule], name: &str, default: u32) -> Outcome {
     let mut conditional = Vec::new();
     let mut otherwise = default;
     for rule in rules.iter().filter(|rule| rule.name == name) {
@@ -145,14 +146,14 @@ fn outcome(rules: &[Rule], name: &str, default: u32) -> Outcome {
 }
 
 /// The number is loaded; finds its range.
-fn search(ranges: &[(u32, Outcome)]) -> Program {
+fn compile_binary_search(ranges: &[(u32, Outcome)]) -> Program {
     match ranges {
         [] => Vec::new(),
-        [(_, outcome)] => decide(outcome),
+        [(_, outcome)] => compile_outcome(outcome),
         _ => {
             let (left, right) = ranges.split_at(ranges.len() / 2);
             let pivot = right.first().map_or(0, |(start, _)| *start);
-            let (left, right) = (search(left), search(right));
+            let (left, right) = (compile_binary_search(left), compile_binary_search(right));
             // Jumps reach 255 instructions; the unconditional one reaches everywhere.
             let mut program = match u8::try_from(left.len()) {
                 Ok(length) => vec![op(JUMP_GREATER_OR_EQUAL, length, 0, pivot)],
@@ -165,21 +166,21 @@ fn search(ranges: &[(u32, Outcome)]) -> Program {
     }
 }
 
-fn decide(outcome: &Outcome) -> Program {
+fn compile_outcome(outcome: &Outcome) -> Program {
     let mut program = Vec::new();
     for (conditions, action) in &outcome.rules {
-        program.extend(rule(conditions, *action));
+        program.extend(compile_rule(conditions, *action));
     }
     program.push(op(RETURN, 0, 0, outcome.otherwise));
     program
 }
 
 /// Returns the action if all conditions hold; falls through otherwise.
-fn rule(conditions: &[Argument], action: u32) -> Program {
+fn compile_rule(conditions: &[Argument], action: u32) -> Program {
     let mut program = vec![op(RETURN, 0, 0, action)];
     for condition in conditions.iter().rev() {
         // What is behind this condition, to be skipped when it does not hold.
-        let mut front = check(condition, program.len());
+        let mut front = compile_condition(condition, program.len());
         front.append(&mut program);
         program = front;
     }
@@ -187,8 +188,8 @@ fn rule(conditions: &[Argument], action: u32) -> Program {
 }
 
 /// Falls through if the condition holds; otherwise skips `behind` more instructions.
-fn check(condition: &Argument, behind: usize) -> Program {
-    let offset = ARGUMENTS + 8 * u32::from(condition.index);
+fn compile_condition(condition: &Argument, behind: usize) -> Program {
+    let offset = ARGUMENTS_OFFSET + 8 * u32::from(condition.index);
     // Little-endian: the low half comes first.
     let (low, high) = (op(LOAD, 0, 0, offset), op(LOAD, 0, 0, offset + 4));
     let (value, behind) = (condition.value, behind as u8);
@@ -239,10 +240,10 @@ mod tests {
     /// Runs a program as the kernel would.
     fn run(program: &[FilterInstruction], architecture: u32, number: u32, arguments: [u64; 6]) -> u32 {
         let load = |offset: u32| match offset {
-            NUMBER => number,
-            ARCHITECTURE => architecture,
+            NUMBER_OFFSET => number,
+            ARCHITECTURE_OFFSET => architecture,
             offset => {
-                let at = offset - ARGUMENTS;
+                let at = offset - ARGUMENTS_OFFSET;
                 let value = arguments[(at / 8) as usize];
                 (value >> (8 * (at % 8))) as u32
             }
@@ -275,14 +276,14 @@ mod tests {
     }
 
     fn number(architecture: Architecture, name: &str) -> u32 {
-        let mut lines = NUMBERS.lines().filter_map(|line| number_of(line, architecture));
+        let mut lines = SYSCALL_TABLE.lines().filter_map(|line| parse_syscall_line(line, architecture));
         lines.find(|(known, _)| *known == name).unwrap().1
     }
 
     fn outcome_of(text: &str, set: u64, architecture: Architecture, name: &str, first: u64) -> u32 {
         let program = compile(&parse(text).unwrap(), set).unwrap();
         let arguments = [first, 0, 0, 0, 0, 0];
-        run(&program, architecture.audit(), number(architecture, name), arguments)
+        run(&program, architecture.audit_arch(), number(architecture, name), arguments)
     }
 
     const DEFAULT_SET: u64 = 0xa804_25fb;
@@ -290,19 +291,19 @@ mod tests {
     const NEW_USER_NAMESPACE: u64 = 0x1000_0000;
 
     fn of_default(set: u64, name: &str, first: u64) -> u32 {
-        outcome_of(super::super::DEFAULT, set, Architecture::X86_64, name, first)
+        outcome_of(super::super::DEFAULT_PROFILE, set, Architecture::X86_64, name, first)
     }
 
     /// The kernel translates each instruction at each start and exec.
     #[test]
     fn neighbours_with_one_outcome_are_one_range() {
-        let length = compile(&parse(super::super::DEFAULT).unwrap(), DEFAULT_SET).unwrap().len();
+        let length = compile(&parse(super::super::DEFAULT_PROFILE).unwrap(), DEFAULT_SET).unwrap().len();
         assert!(length < 500, "{length} instructions");
     }
 
     #[test]
     fn the_default_profile_is_dockers() {
-        let denied = errno(libc::EPERM);
+        let denied = errno_action(libc::EPERM);
         for (name, first, expected) in [
             ("read", 0, ACTION_ALLOW),
             ("execve", 0, ACTION_ALLOW),
@@ -313,7 +314,7 @@ mod tests {
             ("bpf", 0, denied),
             ("io_uring_setup", 0, denied),
             ("userfaultfd", 0, denied),
-            ("clone3", 0, errno(libc::ENOSYS)),
+            ("clone3", 0, errno_action(libc::ENOSYS)),
             ("clone", 17, ACTION_ALLOW),
             ("clone", NEW_USER_NAMESPACE | 17, denied),
             ("socket", 2, ACTION_ALLOW),
@@ -340,19 +341,19 @@ mod tests {
 
     #[test]
     fn other_system_call_tables_are_no_way_around() {
-        let denied = errno(libc::EPERM);
-        let of_32_bit = |name| outcome_of(super::super::DEFAULT, DEFAULT_SET, Architecture::X86, name, 0);
+        let denied = errno_action(libc::EPERM);
+        let of_32_bit = |name| outcome_of(super::super::DEFAULT_PROFILE, DEFAULT_SET, Architecture::X86, name, 0);
         assert_eq!(of_32_bit("mount"), denied);
         assert_eq!(of_32_bit("read"), ACTION_ALLOW);
         assert_eq!(of_32_bit("socketcall"), ACTION_ALLOW);
-        let program = compile(&parse(super::super::DEFAULT).unwrap(), DEFAULT_SET).unwrap();
-        let native = Architecture::X86_64.audit();
+        let program = compile(&parse(super::super::DEFAULT_PROFILE).unwrap(), DEFAULT_SET).unwrap();
+        let native = Architecture::X86_64.audit_arch();
         for call in [X32, X32 | 165, u32::MAX] {
-            assert_eq!(run(&program, native, call, [0; 6]), errno(libc::ENOSYS));
+            assert_eq!(run(&program, native, call, [0; 6]), errno_action(libc::ENOSYS));
         }
         assert_eq!(run(&program, 0x1234, 0, [0; 6]), ACTION_KILL_PROCESS);
         // Calls newer than the profile do not exist; gaps in the table are denied.
-        assert_eq!(run(&program, native, 700, [0; 6]), errno(libc::ENOSYS));
+        assert_eq!(run(&program, native, 700, [0; 6]), errno_action(libc::ENOSYS));
         assert_eq!(run(&program, native, 400, [0; 6]), denied);
     }
 
@@ -360,11 +361,12 @@ mod tests {
     fn programs_for_32_bit_arm_are_filtered_like_native_ones() {
         let allow = r#"{"names": ["read", "set_tls"], "action": "SCMP_ACT_ALLOW"}"#;
         let profile = parse(&format!(r#"{{"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [{allow}]}}"#)).unwrap();
-        let program = section(&profile, &profile.rules(0).unwrap(), errno(libc::EPERM), Architecture::Arm);
-        let of = |number| run(&program, Architecture::Arm.audit(), number, [0; 6]);
+        let program =
+            compile_architecture(&profile, &profile.rules(0).unwrap(), errno_action(libc::EPERM), Architecture::Arm);
+        let of = |number| run(&program, Architecture::Arm.audit_arch(), number, [0; 6]);
         assert_eq!([of(3), of(ARM_PRIVATE + 5)], [ACTION_ALLOW; 2]);
-        assert_eq!([of(2), of(ARM_PRIVATE + 2)], [errno(libc::EPERM); 2]);
-        assert_eq!(of(700), errno(libc::ENOSYS));
+        assert_eq!([of(2), of(ARM_PRIVATE + 2)], [errno_action(libc::EPERM); 2]);
+        assert_eq!(of(700), errno_action(libc::ENOSYS));
     }
 
     #[test]
@@ -372,7 +374,7 @@ mod tests {
         let profile =
             r#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"name": "getcwd", "action": "SCMP_ACT_ERRNO"}]}"#;
         let of = |name| outcome_of(profile, 0, Architecture::X86_64, name, 0);
-        assert_eq!([of("getcwd"), of("statx"), of("read")], [errno(libc::EPERM), ACTION_ALLOW, ACTION_ALLOW]);
+        assert_eq!([of("getcwd"), of("statx"), of("read")], [errno_action(libc::EPERM), ACTION_ALLOW, ACTION_ALLOW]);
     }
 
     #[test]
@@ -395,7 +397,7 @@ mod tests {
                 {"index": 0, "value": 3, "op": "SCMP_CMP_EQ"},
                 {"index": 0, "value": 5, "op": "SCMP_CMP_EQ"}]}]}"#;
         let of = |first| outcome_of(profile, 0, Architecture::X86_64, "kill", first);
-        assert_eq!([of(3), of(4), of(5)], [errno(5), ACTION_ALLOW, errno(5)]);
+        assert_eq!([of(3), of(4), of(5)], [errno_action(5), ACTION_ALLOW, errno_action(5)]);
     }
 
     proptest! {
@@ -427,7 +429,7 @@ mod tests {
             let condition = Argument { index: 2, value, value_two: second, op };
             let also = Argument { index: 0, value: 9, value_two: 0, op: Equal };
             let outcome = Outcome { rules: vec![(vec![condition, also], 1)], otherwise: 2 };
-            let program = decide(&outcome);
+            let program = compile_outcome(&outcome);
             let result = |first| run(&program, 0, 0, [first, 0, argument, 0, 0, 0]);
             prop_assert_eq!(result(9), if holds { 1 } else { 2 });
             prop_assert_eq!(result(8), 2);

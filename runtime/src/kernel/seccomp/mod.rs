@@ -17,11 +17,11 @@ use crate::kernel::sys::FilterInstruction;
 pub(crate) use agent::Agent;
 
 /// Docker's default profile, written down as data.
-const DEFAULT: &str = include_str!("default.json");
+const DEFAULT_PROFILE: &str = include_str!("default.json");
 
 /// The default profile as an explicit profile, which also applies to a privileged container.
 pub(crate) fn builtin() -> Result<Seccomp> {
-    serde_json::from_str(DEFAULT).map(Seccomp::Profile).map_err(|error| invalid(error.to_string()))
+    serde_json::from_str(DEFAULT_PROFILE).map(Seccomp::Profile).map_err(|error| invalid(error.to_string()))
 }
 
 /// The filter for a process of a container. A privileged container has no default profile; otherwise privileges select the
@@ -45,7 +45,7 @@ pub(crate) fn filter(
     directory: &Path,
 ) -> Result<Option<Vec<FilterInstruction>>> {
     let program = filter_for_agent(wanted, capability_names, directory)?;
-    if program.iter().flatten().any(compile::asks_others) {
+    if program.iter().flatten().any(compile::is_notify_return) {
         return Err(invalid("SCMP_ACT_NOTIFY is only supported for OCI bundles, which specify a seccomp agent"));
     }
     Ok(program)
@@ -59,7 +59,7 @@ pub(crate) fn filter_for_agent(
 ) -> Result<Option<Vec<FilterInstruction>>> {
     let text = match wanted {
         Seccomp::Unconfined => return Ok(None),
-        Seccomp::Default => DEFAULT.to_owned(),
+        Seccomp::Default => DEFAULT_PROFILE.to_owned(),
         Seccomp::Profile(profile) => profile.to_string(),
     };
     let mut set = 0u64;

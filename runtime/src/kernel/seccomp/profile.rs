@@ -115,7 +115,7 @@ impl Architecture {
     }
 
     /// As in linux/audit.h.
-    pub(super) fn audit(self) -> u32 {
+    pub(super) fn audit_arch(self) -> u32 {
         match self {
             Self::X86_64 => 0xc000_003e,
             Self::X86 => 0x4000_0003,
@@ -151,11 +151,11 @@ pub(super) const ACTION_NOTIFY: u32 = 0x7fc0_0000;
 pub(super) const ACTION_KILL_PROCESS: u32 = 0x8000_0000;
 const ACTION_ERRNO: u32 = 0x0005_0000;
 
-pub(super) fn errno(number: i32) -> u32 {
+pub(super) fn errno_action(number: i32) -> u32 {
     ACTION_ERRNO | (number as u32 & 0xffff)
 }
 
-fn action(name: &str, number: Option<u32>) -> Result<u32> {
+fn parse_action(name: &str, number: Option<u32>) -> Result<u32> {
     let data = number.unwrap_or(libc::EPERM as u32) & 0xffff;
     Ok(match name {
         "SCMP_ACT_ALLOW" => ACTION_ALLOW,
@@ -176,7 +176,7 @@ pub(super) fn parse(text: &str) -> Result<Profile> {
 
 impl Profile {
     pub(super) fn default_action(&self) -> Result<u32> {
-        action(&self.default_action, self.default_errno_ret)
+        parse_action(&self.default_action, self.default_errno_ret)
     }
 
     /// The native architecture and those it can also run, as the profile lists them.
@@ -212,7 +212,7 @@ impl Profile {
             if !rule.applies(capability_set)? {
                 continue;
             }
-            let action = action(&rule.action, rule.errno_ret)?;
+            let action = parse_action(&rule.action, rule.errno_ret)?;
             for name in rule.all_names() {
                 for conditions in rule.alternatives()? {
                     rules.push(Rule { name: name.to_owned(), conditions, action });
@@ -240,8 +240,8 @@ impl SyscallRule {
     }
 
     fn applies(&self, set: u64) -> Result<bool> {
-        let has_all = |names: &Option<Vec<String>>| has(names, set, true);
-        let has_any = |names: &Option<Vec<String>>| has(names, set, false);
+        let has_all = |names: &Option<Vec<String>>| has_capabilities(names, set, true);
+        let has_any = |names: &Option<Vec<String>>| has_capabilities(names, set, false);
         let native = Architecture::native().go_name();
         let lists =
             |arches: &Option<Vec<String>>| arches.as_ref().is_some_and(|list| list.iter().any(|name| name == native));
@@ -260,7 +260,7 @@ impl SyscallRule {
 }
 
 /// Whether all (or any) of the named capabilities are in the set.
-fn has(names: &Option<Vec<String>>, set: u64, all: bool) -> Result<bool> {
+fn has_capabilities(names: &Option<Vec<String>>, set: u64, all: bool) -> Result<bool> {
     let mut any = false;
     for name in names.iter().flatten() {
         // An unknown capability counts as not held.

@@ -5,7 +5,7 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
-use super::{check, own};
+use super::{check, own_fd};
 
 /// One eBPF instruction.
 #[repr(C)]
@@ -52,7 +52,7 @@ pub(crate) fn load_device_program(program: &[Instruction]) -> io::Result<OwnedFd
     // SAFETY: the attributes have the layout of the BPF_PROG_LOAD part of union bpf_attr, and
     // everything they point at outlives the call.
     let fd = check(unsafe { libc::syscall(libc::SYS_bpf, PROG_LOAD, &raw const attributes, size_of::<Attributes>()) })?;
-    Ok(own(fd as i32))
+    Ok(own_fd(fd as i32))
 }
 
 /// Attaches a loaded program to the cgroup whose directory is given.

@@ -18,7 +18,7 @@ use nix::unistd::Pid;
 use super::check;
 
 /// Of each of the two processes, in words of 16 bytes: stacks are aligned to those.
-const STACK: usize = 4096;
+const STACK_WORDS: usize = 4096;
 
 /// What is started.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ struct Shared {
 /// the exec; the caller does not have to reap the process.
 pub(crate) fn spawn(program: Program, streams: [BorrowedFd<'_>; 3]) -> io::Result<()> {
     let pointers = |texts: &[CString]| texts.iter().map(|text| text.as_ptr()).chain([null()]).collect();
-    let mut stacks = Box::<[u128]>::new_uninit_slice(2 * STACK);
+    let mut stacks = Box::<[u128]>::new_uninit_slice(2 * STACK_WORDS);
     let bottom = stacks.as_mut_ptr();
     // No handler of the caller's may run in its memory on behalf of another process.
     let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
@@ -60,10 +60,10 @@ pub(crate) fn spawn(program: Program, streams: [BorrowedFd<'_>; 3]) -> io::Resul
         program,
         streams: streams.map(|stream| stream.as_raw_fd()),
         mask,
-        stack: bottom.wrapping_add(STACK).cast(),
+        stack: bottom.wrapping_add(STACK_WORDS).cast(),
         errno: AtomicI32::new(0),
     });
-    let ended = lend(between, bottom.wrapping_add(2 * STACK).cast(), &shared).map(reap);
+    let ended = vfork_run(intermediate_main, bottom.wrapping_add(2 * STACK_WORDS).cast(), &shared).map(reap);
     mask.thread_set_mask()?;
     if matches!(ended?, Ok(WaitStatus::Signaled(..))) {
         // The new process may still be at work in them.
@@ -77,7 +77,7 @@ pub(crate) fn spawn(program: Program, streams: [BorrowedFd<'_>; 3]) -> io::Resul
 }
 
 /// Runs `work` as a child in this memory. Returns when that has executed a program, or has ended.
-fn lend(work: extern "C" fn(*mut c_void) -> c_int, stack: *mut c_void, shared: &Shared) -> io::Result<Pid> {
+fn vfork_run(work: extern "C" fn(*mut c_void) -> c_int, stack: *mut c_void, shared: &Shared) -> io::Result<Pid> {
     let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
     // SAFETY: the stack is the child's alone. This thread stands still as long as the child uses it, `shared`, and what is local
     // to the thread (errno); the child writes to nothing else.
@@ -95,13 +95,13 @@ fn reap(child: Pid) -> nix::Result<WaitStatus> {
     }
 }
 
-extern "C" fn between(shared: *mut c_void) -> c_int {
+extern "C" fn intermediate_main(shared: *mut c_void) -> c_int {
     // SAFETY: it is the pointer passed to `vfork_run`, which outlives this process.
     let shared = unsafe { &*shared.cast::<Shared>() };
-    lend(orphan, shared.stack, shared).map_or_else(|error| shared.fail(&error), |_| 0)
+    vfork_run(orphan_main, shared.stack, shared).map_or_else(|error| shared.fail(&error), |_| 0)
 }
 
-extern "C" fn orphan(shared: *mut c_void) -> c_int {
+extern "C" fn orphan_main(shared: *mut c_void) -> c_int {
     // SAFETY: it is the pointer passed to `vfork_run`, which is valid until this process has executed its program or
     // exited.
     let shared = unsafe { &*shared.cast::<Shared>() };
@@ -131,7 +131,7 @@ impl Shared {
             mount(path, path, libc::MS_BIND)?;
             mount(path, path, flags | libc::MS_BIND | libc::MS_REMOUNT | libc::MS_RDONLY | libc::MS_NOSUID)?;
         }
-        forget_handlers();
+        reset_signal_handlers();
         self.mask.thread_set_mask()?;
         // SAFETY: both lists end with a null pointer, and point to strings that `self` holds.
         check(unsafe { libc::execve(path.as_ptr(), self.arguments.as_ptr(), self.environment.as_ptr()) }.into())?;
@@ -140,7 +140,7 @@ impl Shared {
 }
 
 /// Resets every handled signal to its default action, as execve(2) will; also SIGPIPE, which Rust ignores.
-fn forget_handlers() {
+fn reset_signal_handlers() {
     for signal in 1..=libc::SIGRTMAX() {
         // SAFETY: all zeros are a valid `sigaction`. The first call only writes to it; the second changes this process' own table
         // of handlers. Signals that cannot be handled are refused.

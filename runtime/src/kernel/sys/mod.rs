@@ -75,7 +75,7 @@ pub fn trim_memory() {
     // SAFETY: malloc_trim(3) takes the allocator's own locks, and touches only what is not allocated.
     unsafe { libc::malloc_trim(0) };
     let maps = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
-    for Mapping { range, .. } in maps.lines().filter_map(Mapping::parse).filter(is_unwritten) {
+    for Mapping { range, .. } in maps.lines().filter_map(Mapping::parse).filter(is_clean_file_mapping) {
         // SAFETY: this range has never been written and is not writable, so its contents are read back from the file.
         unsafe {
             libc::madvise(std::ptr::without_provenance_mut(range.start), range.len(), libc::MADV_DONTNEED);
@@ -85,7 +85,7 @@ pub fn trim_memory() {
 
 /// Whether the mapping is identical to its file: code and constants. Other read-only mappings of a file were written to
 /// when the program was loaded.
-fn is_unwritten(mapping: &Mapping<'_>) -> bool {
+fn is_clean_file_mapping(mapping: &Mapping<'_>) -> bool {
     let Mapping { permissions, offset, path, .. } = mapping;
     path.starts_with('/') && (*permissions == "r-xp" || (*permissions == "r--p" && *offset == 0))
 }
@@ -106,7 +106,7 @@ pub(crate) fn kill(pid: i32, signal: i32) -> io::Result<()> {
 /// A child that has ended, any or the one with this number, and how; waits for none.
 ///
 /// Not by way of an enumeration of signals: the real-time ones, by which a child may have ended, are in none.
-pub(crate) fn ended_child(pid: Option<i32>) -> io::Result<Option<(i32, ExitStatus)>> {
+pub(crate) fn try_wait_child(pid: Option<i32>) -> io::Result<Option<(i32, ExitStatus)>> {
     let mut status = 0;
     // SAFETY: waitpid(2) writes one int, which outlives the call.
     let child = check(unsafe { libc::waitpid(pid.unwrap_or(-1), &raw mut status, libc::WNOHANG) }.into())? as i32;
@@ -191,14 +191,14 @@ pub(crate) fn dup_onto(from: BorrowedFd<'_>, to: RawFd) -> io::Result<()> {
 }
 
 /// Borrows a descriptor that another part of this process keeps open for its whole life.
-pub(crate) fn borrow(fd: RawFd) -> BorrowedFd<'static> {
+pub(crate) fn borrow_fd(fd: RawFd) -> BorrowedFd<'static> {
     // SAFETY: callers pass descriptors kept open until exec or exit: the standard streams, and
     // those the parent opened before the fork and never closes in the child.
     unsafe { BorrowedFd::borrow_raw(fd) }
 }
 
 /// Takes over a descriptor received from the kernel.
-pub(crate) fn own(fd: RawFd) -> OwnedFd {
+pub(crate) fn own_fd(fd: RawFd) -> OwnedFd {
     // SAFETY: callers pass numbers the kernel has just made for this process (SCM_RIGHTS,
     // bpf(2)), which nothing else owns.
     unsafe { OwnedFd::from_raw_fd(fd) }
@@ -233,7 +233,7 @@ pub(crate) fn reset_signals() {
 
 /// Resets SIGCHLD to its default. While it is ignored, which exec inherits, the kernel neither reports child exits nor
 /// keeps exit codes.
-pub(crate) fn heed_children() {
+pub(crate) fn reset_sigchld() {
     // SAFETY: no handler is installed, and the call cannot fail for this signal.
     unsafe { libc::signal(libc::SIGCHLD, libc::SIG_DFL) };
 }
@@ -312,14 +312,14 @@ pub(crate) fn set_user(uid: u32, gid: u32, groups: Option<&[u32]>) -> io::Result
 }
 
 /// The user namespace that another namespace belongs to, as of ioctl_ns(2).
-pub(crate) fn users_of(namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+pub(crate) fn owning_user_namespace(namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     // SAFETY: this request takes nothing beside the descriptor, and makes a new one.
     let users = check(unsafe { libc::ioctl(namespace.as_raw_fd(), libc::NS_GET_USERNS) }.into())?;
-    Ok(own(users as i32))
+    Ok(own_fd(users as i32))
 }
 
 /// Marks the subdirectories of this directory as unrelated, for block allocation: `FS_TOPDIR_FL` of ioctl_iflags(2).
-pub(crate) fn mark_as_top(directory: BorrowedFd<'_>) -> io::Result<()> {
+pub(crate) fn set_topdir_flag(directory: BorrowedFd<'_>) -> io::Result<()> {
     const TOP: libc::c_int = 0x0002_0000;
     let mut flags: libc::c_int = 0;
     // SAFETY: the call writes one int, whatever its number says, which outlives it.
@@ -340,7 +340,7 @@ pub(crate) fn set_domainname(name: &str) -> io::Result<()> {
 }
 
 /// Brings up the loopback interface of this process's network namespace.
-pub(crate) fn raise_loopback() -> io::Result<()> {
+pub(crate) fn set_loopback_up() -> io::Result<()> {
     let mut request = libc::ifreq {
         ifr_name: [0; libc::IFNAMSIZ],
         ifr_ifru: libc::__c_anonymous_ifr_ifru { ifru_flags: libc::IFF_UP as libc::c_short },
@@ -396,16 +396,16 @@ pub(crate) fn load_filter(
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => load(flags)?,
         other => other?,
     };
-    Ok(asks_others.then(|| own(loaded as i32)))
+    Ok(asks_others.then(|| own_fd(loaded as i32)))
 }
 
 /// Duplicates another process's descriptor with pidfd_getfd(2) (Linux 5.6 and later).
-pub(crate) fn copy_of_file(pid: i32, number: RawFd) -> io::Result<OwnedFd> {
+pub(crate) fn duplicate_process_fd(pid: i32, number: RawFd) -> io::Result<OwnedFd> {
     // SAFETY: pidfd_open(2) takes integers, and makes a descriptor for this process.
-    let process = own(check(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })? as i32);
+    let process = own_fd(check(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })? as i32);
     // SAFETY: so does pidfd_getfd(2); `process` is open for the length of the call.
     let copy = unsafe { libc::syscall(libc::SYS_pidfd_getfd, process.as_raw_fd(), number, 0) };
-    Ok(own(check(copy)? as i32))
+    Ok(own_fd(check(copy)? as i32))
 }
 
 /// execve(2). Returns only on failure.
@@ -435,7 +435,7 @@ mod tests {
             ("7f6df1a00000-7f6df1a21000 r--p 00000000 00:00 0", false),
             ("7ffd1e5fd000-7ffd1e5ff000 r-xp 00000000 00:00 0                          [vdso]", false),
         ] {
-            assert_eq!(Mapping::parse(line).is_some_and(|mapping| is_unwritten(&mapping)), is_given, "{line}");
+            assert_eq!(Mapping::parse(line).is_some_and(|mapping| is_clean_file_mapping(&mapping)), is_given, "{line}");
         }
     }
 
@@ -444,7 +444,7 @@ mod tests {
         for _ in 0..3 {
             trim_memory();
             let maps = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
-            assert!(maps.lines().filter_map(Mapping::parse).any(|mapping| is_unwritten(&mapping)));
+            assert!(maps.lines().filter_map(Mapping::parse).any(|mapping| is_clean_file_mapping(&mapping)));
         }
     }
 }

@@ -5,20 +5,20 @@ use std::ffi::{CStr, CString};
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
-use super::{check, own};
+use super::{check, own_fd};
 
 /// Copies what is mounted at a path of the host, with all below it or without.
-pub(crate) fn copy_mounts(source: &CStr, recursive: bool) -> io::Result<OwnedFd> {
+pub(crate) fn clone_tree(source: &CStr, recursive: bool) -> io::Result<OwnedFd> {
     let mut flags = libc::OPEN_TREE_CLONE | libc::O_CLOEXEC as libc::c_uint;
     if recursive {
         flags |= libc::AT_RECURSIVE as libc::c_uint;
     }
     // SAFETY: open_tree(2) reads a NUL-terminated path.
     let tree = check(unsafe { libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, source.as_ptr(), flags) })?;
-    Ok(own(tree as i32))
+    Ok(own_fd(tree as i32))
 }
 
-/// Mounts what [`copy_mounts`] has made.
+/// Mounts what [`clone_tree`] has made.
 pub(crate) fn attach(tree: BorrowedFd<'_>, target: &CString) -> io::Result<()> {
     move_mount(tree.as_raw_fd(), (libc::AT_FDCWD, target.as_c_str()), libc::MOVE_MOUNT_F_EMPTY_PATH)
 }
@@ -26,15 +26,15 @@ pub(crate) fn attach(tree: BorrowedFd<'_>, target: &CString) -> io::Result<()> {
 const SET_GROUP: libc::c_uint =
     libc::MOVE_MOUNT_SET_GROUP | libc::MOVE_MOUNT_F_EMPTY_PATH | libc::MOVE_MOUNT_T_EMPTY_PATH;
 
-/// Whether this kernel has what [`join_group`] does: since Linux 5.15.
-pub(crate) fn have_groups() -> bool {
+/// Whether this kernel has what [`join_peer_group`] does: since Linux 5.15.
+pub(crate) fn supports_set_group() -> bool {
     // With two invalid descriptors, the kernel returns EBADF only after it has accepted the flags.
     move_mount(-1, (-1, c""), SET_GROUP).is_err_and(|error| error.raw_os_error() == Some(libc::EBADF))
 }
 
 /// Adds a private mount to the peer group of another mount of the same files, which may be in another namespace. From
 /// then on, submounts propagate between them.
-pub(crate) fn join_group(mount: BorrowedFd<'_>, other: BorrowedFd<'_>) -> io::Result<()> {
+pub(crate) fn join_peer_group(mount: BorrowedFd<'_>, other: BorrowedFd<'_>) -> io::Result<()> {
     move_mount(other.as_raw_fd(), (mount.as_raw_fd(), c""), SET_GROUP)
 }
 
@@ -47,7 +47,7 @@ fn move_mount(from: RawFd, (directory, path): (RawFd, &CStr), flags: libc::c_uin
 
 /// Sets and clears `MOUNT_ATTR_…` of a mount and, with `recursive`, of all below it. `MOUNT_ATTR_IDMAP` needs `users`,
 /// the user namespace that maps the files' owners.
-pub(crate) fn change(
+pub(crate) fn set_attributes(
     mount: BorrowedFd<'_>,
     recursive: bool,
     (set, clear): (u64, u64),

@@ -8,9 +8,9 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use super::check;
 
 /// New files belong to the project of their directory.
-const INHERIT: u32 = 0x200;
+const PROJECT_INHERIT: u32 = 0x200;
 /// `PRJQUOTA`
-const OF_PROJECTS: i32 = 2;
+const PROJECT_QUOTA_TYPE: i32 = 2;
 /// Space is counted by the bytes in a sector.
 const SECTOR: u64 = 512;
 
@@ -46,14 +46,14 @@ struct Quota {
 
 /// A project quota command; the values are from <linux/dqblk_xfs.h>.
 #[derive(Clone, Copy)]
-enum Call {
+enum QuotaCommand {
     GetQuota = 3,
     SetLimits = 4,
     GetState = 5,
 }
 
-fn quotactl<T>(call: Call, device: &CStr, id: u32, data: &mut T) -> io::Result<()> {
-    let command = ((i32::from(b'X') << 8) + call as i32) << 8 | OF_PROJECTS;
+fn quotactl<T>(call: QuotaCommand, device: &CStr, id: u32, data: &mut T) -> io::Result<()> {
+    let command = ((i32::from(b'X') << 8) + call as i32) << 8 | PROJECT_QUOTA_TYPE;
     // SAFETY: the path is NUL-terminated, and `data` is as large as what this call reads or writes there: a rule of the callers
     // in this file.
     let result =
@@ -67,46 +67,47 @@ pub(crate) fn is_enforced(device: &CStr) -> bool {
     const COUNTED_AND_ENFORCED: u16 = 1 << 4 | 1 << 5;
     // `struct fs_quota_stat` is smaller; its second half-word has the flags.
     let mut state = [0u16; 64];
-    quotactl(Call::GetState, device, 0, &mut state).is_ok() && state[1] & COUNTED_AND_ENFORCED == COUNTED_AND_ENFORCED
+    quotactl(QuotaCommand::GetState, device, 0, &mut state).is_ok()
+        && state[1] & COUNTED_AND_ENFORCED == COUNTED_AND_ENFORCED
 }
 
 /// Whether a project has limits or files.
-pub(crate) fn is_taken(device: &CStr, project: u32) -> bool {
+pub(crate) fn is_in_use(device: &CStr, project: u32) -> bool {
     let mut quota = Quota::default();
-    quotactl(Call::GetQuota, device, project, &mut quota).is_ok()
+    quotactl(QuotaCommand::GetQuota, device, project, &mut quota).is_ok()
         && [quota.space_hard, quota.space_soft, quota.space_used, quota.files_used] != [0; 4]
 }
 
 /// Sets how much a project may take; 0 is without limit.
-pub(crate) fn limit(device: &CStr, project: u32, bytes: u64) -> io::Result<()> {
+pub(crate) fn set_limit(device: &CStr, project: u32, bytes: u64) -> io::Result<()> {
     const VERSION: i8 = 1;
-    const OF_A_PROJECT: i8 = 2;
-    const BOTH_OF_SPACE: u16 = 1 << 2 | 1 << 3;
+    const PROJECT_QUOTA_FLAG: i8 = 2;
+    const SOFT_AND_HARD_BLOCK_LIMITS: u16 = 1 << 2 | 1 << 3;
     let sectors = bytes.div_ceil(SECTOR);
     let mut quota = Quota {
         version: VERSION,
-        flags: OF_A_PROJECT,
-        fields: BOTH_OF_SPACE,
+        flags: PROJECT_QUOTA_FLAG,
+        fields: SOFT_AND_HARD_BLOCK_LIMITS,
         id: project,
         space_hard: sectors,
         space_soft: sectors,
         ..Quota::default()
     };
-    quotactl(Call::SetLimits, device, project, &mut quota)
+    quotactl(QuotaCommand::SetLimits, device, project, &mut quota)
 }
 
 /// The project to which a directory gives its new files.
 pub(crate) fn project(directory: BorrowedFd<'_>) -> io::Result<Option<u32>> {
     let attributes = attributes(directory)?;
-    Ok((attributes.flags & INHERIT != 0).then_some(attributes.project))
+    Ok((attributes.flags & PROJECT_INHERIT != 0).then_some(attributes.project))
 }
 
 /// Assigns a directory, and everything created in it from now on, to a project.
-pub(crate) fn give(directory: BorrowedFd<'_>, project: u32) -> io::Result<()> {
+pub(crate) fn set_project(directory: BorrowedFd<'_>, project: u32) -> io::Result<()> {
     // `FS_IOC_FSSETXATTR`
     const SET: libc::c_ulong = 0x401c_5820;
     let mut attributes = attributes(directory)?;
-    attributes.flags |= INHERIT;
+    attributes.flags |= PROJECT_INHERIT;
     attributes.project = project;
     // SAFETY: the call reads a struct fsxattr, which outlives it.
     check(unsafe { libc::ioctl(directory.as_raw_fd(), SET, &raw const attributes) }.into())?;

@@ -39,9 +39,9 @@ pub(crate) fn set_scheduling(wanted: &Scheduling) -> io::Result<()> {
 
 /// Sets this process's I/O priority: class 1 (real time), 2 (best effort) or 3 (idle), and the priority within it.
 pub(crate) fn set_io_priority(class: u32, priority: u32) -> io::Result<()> {
-    const OF_PROCESS: i32 = 1;
+    const IOPRIO_WHO_PROCESS: i32 = 1;
     // SAFETY: ioprio_set(2) takes integers.
-    check(unsafe { libc::syscall(libc::SYS_ioprio_set, OF_PROCESS, 0, class << 13 | priority) })?;
+    check(unsafe { libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, class << 13 | priority) })?;
     Ok(())
 }
 
@@ -71,15 +71,15 @@ pub(crate) fn set_memory_policy(wanted: &MemoryPolicy) -> io::Result<()> {
 }
 
 /// Lets this process run on every processor that its cgroup allows.
-pub(crate) fn set_all_processors() -> io::Result<()> {
-    set_processors(&[u64::MAX; PROCESSOR_WORDS])
+pub(crate) fn reset_cpu_affinity() -> io::Result<()> {
+    set_cpu_affinity(&[u64::MAX; CPU_MASK_WORDS])
 }
 
 /// Mask size for more CPUs than any kernel supports; the kernel ignores CPUs that do not exist.
-pub(crate) const PROCESSOR_WORDS: usize = 128;
+pub(crate) const CPU_MASK_WORDS: usize = 128;
 
 /// Lets this process run on those processors whose bits are set, as far as its cgroup allows.
-pub(crate) fn set_processors(set: &[u64]) -> io::Result<()> {
+pub(crate) fn set_cpu_affinity(set: &[u64]) -> io::Result<()> {
     // SAFETY: the kernel reads as many bytes as it is told, all of the slice; 0 is this process.
     check(unsafe { libc::syscall(libc::SYS_sched_setaffinity, 0, size_of_val(set), set.as_ptr()) })?;
     Ok(())

@@ -7,7 +7,7 @@ use super::check;
 /// A set of signals as the kernel has it: all of them. It leaves out SIGKILL and SIGSTOP itself.
 static ALL: u64 = u64::MAX;
 
-/// Blocks every signal until [`next`] takes it, including those that would be ignored.
+/// Blocks every signal until [`wait_for_signal`] takes it, including those that would be ignored.
 pub(crate) fn block_all() -> io::Result<()> {
     let none = std::ptr::null_mut::<u64>();
     // SAFETY: the kernel reads a set of 64 signals and writes nothing.
@@ -18,7 +18,7 @@ pub(crate) fn block_all() -> io::Result<()> {
 }
 
 /// Waits for a blocked signal and returns it.
-pub(crate) fn next() -> io::Result<i32> {
+pub(crate) fn wait_for_signal() -> io::Result<i32> {
     let none = std::ptr::null_mut::<u64>();
     loop {
         // SAFETY: the kernel reads a set of 64 signals; with null pointers it tells nothing more, and waits without end.

@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
-use super::{check, own};
+use super::{check, own_fd};
 
 /// Lets the slave of a new pseudo-terminal be opened.
 pub(crate) fn unlock(master: BorrowedFd<'_>) -> io::Result<()> {
@@ -18,7 +18,7 @@ pub(crate) fn open_slave(master: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
     // SAFETY: TIOCGPTPEER takes an integer and touches no memory of this process.
     let slave = check(unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCGPTPEER, flags) }.into())?;
-    Ok(own(slave as i32))
+    Ok(own_fd(slave as i32))
 }
 
 /// Makes a terminal the controlling terminal. This process must be the session leader.

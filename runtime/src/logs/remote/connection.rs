@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::address::{Address, Host};
 
 /// How long the other side may take to answer, or to take something.
-const PATIENCE: Duration = Duration::from_secs(10);
+const IO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// TLS settings: the trusted authorities and the client certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +36,7 @@ pub(super) enum Connection {
     Tls(Box<StreamOwned<ClientConnection, TcpStream>>),
 }
 
-fn failed(network: &str, place: &dyn std::fmt::Display) -> impl Fn(io::Error) -> io::Error {
+fn dial_error(network: &str, place: &dyn std::fmt::Display) -> impl Fn(io::Error) -> io::Error {
     let place = format!("dial {network} {place}");
     move |error| io::Error::new(error.kind(), format!("{place}: {error}"))
 }
@@ -45,22 +45,22 @@ impl Host {
     fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
         let found = match self.name.parse::<IpAddr>() {
             Ok(address) => vec![address],
-            Err(_) => skep_image::addresses_of_now(&self.name).map_err(io::Error::other)?,
+            Err(_) => skep_image::resolve_blocking(&self.name).map_err(io::Error::other)?,
         };
         Ok(found.into_iter().map(|address| SocketAddr::new(address, self.port)).collect())
     }
 
-    fn tcp(&self) -> io::Result<TcpStream> {
+    fn connect_tcp(&self) -> io::Result<TcpStream> {
         let mut last = io::Error::from(io::ErrorKind::NotFound);
         for address in self.addresses()? {
-            match TcpStream::connect_timeout(&address, PATIENCE) {
+            match TcpStream::connect_timeout(&address, IO_TIMEOUT) {
                 Ok(stream) => {
-                    stream.set_write_timeout(Some(PATIENCE))?;
-                    stream.set_read_timeout(Some(PATIENCE))?;
+                    stream.set_write_timeout(Some(IO_TIMEOUT))?;
+                    stream.set_read_timeout(Some(IO_TIMEOUT))?;
                     stream.set_nodelay(true)?;
                     return Ok(stream);
                 }
-                Err(error) => last = failed("tcp", &address)(error),
+                Err(error) => last = dial_error("tcp", &address)(error),
             }
         }
         Err(last)
@@ -81,8 +81,8 @@ impl Connection {
                 // Not connected, so that a collector that is briefly down causes no error.
                 Ok(Self::Udp(UdpSocket::bind((any, 0))?, to))
             }
-            Address::Tcp(host) => host.tcp().map(Self::Tcp),
-            Address::Tls(host) => secure(host, tls).map_err(failed("tcp+tls", &host.name)),
+            Address::Tcp(host) => host.connect_tcp().map(Self::Tcp),
+            Address::Tls(host) => connect_tls(host, tls).map_err(dial_error("tcp+tls", &host.name)),
             Address::Unix(path) => Self::unix(path),
             Address::Unixgram(path) => Self::datagrams(path),
         }
@@ -93,9 +93,9 @@ impl Connection {
     /// # Errors
     /// Nothing listens there.
     pub(super) fn unix(path: &Path) -> io::Result<Self> {
-        let stream = UnixStream::connect(path).map_err(failed("unix", &path.display()))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        let stream = UnixStream::connect(path).map_err(dial_error("unix", &path.display()))?;
+        stream.set_write_timeout(Some(IO_TIMEOUT))?;
+        stream.set_read_timeout(Some(IO_TIMEOUT))?;
         Ok(Self::Unix(stream))
     }
 
@@ -105,8 +105,8 @@ impl Connection {
     /// Nothing listens there.
     pub(super) fn datagrams(path: &Path) -> io::Result<Self> {
         let socket = UnixDatagram::unbound()?;
-        socket.connect(path).map_err(failed("unixgram", &path.display()))?;
-        socket.set_write_timeout(Some(PATIENCE))?;
+        socket.connect(path).map_err(dial_error("unixgram", &path.display()))?;
+        socket.set_write_timeout(Some(IO_TIMEOUT))?;
         Ok(Self::Datagrams(socket))
     }
 
@@ -114,8 +114,8 @@ impl Connection {
     ///
     /// # Errors
     /// The system refuses it.
-    pub(super) fn set_patience(&self, read: Option<Duration>, write: Option<Duration>) -> io::Result<()> {
-        let [read, write] = [read, write].map(|time| time.or(Some(PATIENCE)));
+    pub(super) fn set_timeouts(&self, read: Option<Duration>, write: Option<Duration>) -> io::Result<()> {
+        let [read, write] = [read, write].map(|time| time.or(Some(IO_TIMEOUT)));
         let of_tcp = |stream: &TcpStream| stream.set_read_timeout(read).and_then(|()| stream.set_write_timeout(write));
         match self {
             Self::Udp(..) | Self::Datagrams(_) => Ok(()),
@@ -176,13 +176,13 @@ impl Connection {
 }
 
 /// Connects and completes the TLS handshake, so that a verification failure is reported at once.
-fn secure(host: &Host, tls: &Tls) -> io::Result<Connection> {
+fn connect_tls(host: &Host, tls: &Tls) -> io::Result<Connection> {
     let identity = tls.certificate.as_deref().zip(tls.key.as_deref());
     let authorities: Vec<PathBuf> = tls.authorities.iter().cloned().collect();
     let config = skep_image::tls_client(&authorities, identity, !tls.is_blind).map_err(io::Error::other)?;
     let name = ServerName::try_from(host.name.clone()).map_err(io::Error::other)?;
     let mut session = ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
-    let mut stream = host.tcp()?;
+    let mut stream = host.connect_tcp()?;
     while session.is_handshaking() {
         session.complete_io(&mut stream)?;
     }

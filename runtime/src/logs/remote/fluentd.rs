@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 
 use super::address::{Address, Host};
 use super::connection::{Connection, Tls};
-use super::{Driver, Message, Patience};
+use super::{Driver, Message, RetryPolicy};
 use crate::error::{Error, Result};
-use crate::logs::attributes::Subject;
+use crate::logs::attributes::ContainerInfo;
 use crate::logs::options::Options;
 
 const PORT: u16 = 24224;
 /// A confirmation is shorter, bytes.
-const ANSWER_MAX: usize = 1024;
+const ACK_LEN_MAX: usize = 1024;
 
 /// The driver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ struct EventTime((i8, serde_bytes::ByteBuf));
 
 /// The answer to a message that asks for one.
 #[derive(Debug, Deserialize)]
-struct Answer {
+struct AckResponse {
     ack: String,
 }
 
@@ -54,9 +54,9 @@ impl Fluentd {
     ///
     /// # Errors
     /// An option is invalid.
-    pub(super) fn read(
+    pub(super) fn from_options(
         options: &mut Options<'_>,
-        subject: Subject<'_>,
+        subject: ContainerInfo<'_>,
         tag: String,
         attributes: BTreeMap<String, String>,
     ) -> Result<Self> {
@@ -73,7 +73,7 @@ impl Fluentd {
         let own = [("container_id", subject.id.to_owned()), ("container_name", format!("/{}", subject.name))];
         let own = own.map(|(name, value)| (name.to_owned(), value));
         Ok(Self {
-            address: address(options.take("fluentd-address"))?,
+            address: parse_address(options.take("fluentd-address"))?,
             tag,
             record: own.into_iter().chain(attributes).collect(),
             is_async: new.or(old).unwrap_or(false),
@@ -89,7 +89,7 @@ impl Fluentd {
     }
 
     /// The message, and what its confirmation will name.
-    fn packed(&self, message: &Message<'_>) -> io::Result<(Vec<u8>, Option<String>)> {
+    fn encode(&self, message: &Message<'_>) -> io::Result<(Vec<u8>, Option<String>)> {
         let mut record: BTreeMap<&str, String> =
             [("source", message.stream.as_str().to_owned()), ("log", message.text.to_owned())].into();
         record.extend(self.record.iter().map(|(name, value)| (name.as_str(), value.clone())));
@@ -117,7 +117,7 @@ impl Fluentd {
 }
 
 /// The one address that may be without a protocol.
-fn address(text: Option<&str>) -> Result<Address> {
+fn parse_address(text: Option<&str>) -> Result<Address> {
     let text = text.unwrap_or("127.0.0.1");
     let invalid = || Error::InvalidConfig(format!("invalid fluentd-address {text}"));
     let host = |place: &str| Host::parse(place, Some(PORT)).ok_or_else(invalid);
@@ -135,29 +135,29 @@ impl Driver for Fluentd {
     fn connect(&self) -> io::Result<Connection> {
         let connection = Connection::open(&self.address, &Tls::default())?;
         let [read, write] = [self.read_timeout_ms, self.write_timeout_ms].map(|time| time.map(Duration::from_millis));
-        connection.set_patience(read, write)?;
+        connection.set_timeouts(read, write)?;
         Ok(connection)
     }
 
     fn send(&self, connection: &mut Connection, message: &Message<'_>) -> io::Result<()> {
-        let (packed, chunk) = self.packed(message)?;
+        let (packed, chunk) = self.encode(message)?;
         connection.send(&packed)?;
         let Some(chunk) = chunk else { return Ok(()) };
-        let (mut answer, mut length) = ([0; ANSWER_MAX], 0);
-        while length < ANSWER_MAX {
+        let (mut answer, mut length) = ([0; ACK_LEN_MAX], 0);
+        while length < ACK_LEN_MAX {
             match connection.read(&mut answer[length..])? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
                 count => length += count,
             }
-            if let Ok(Answer { ack }) = rmp_serde::from_slice(&answer[..length]) {
+            if let Ok(AckResponse { ack }) = rmp_serde::from_slice(&answer[..length]) {
                 return if ack == chunk { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) };
             }
         }
         Err(io::ErrorKind::InvalidData.into())
     }
 
-    fn patience(&self) -> Patience {
-        Patience {
+    fn patience(&self) -> RetryPolicy {
+        RetryPolicy {
             later: self.is_async,
             buffer: usize::try_from(self.buffer).unwrap_or(usize::MAX),
             delay: Duration::from_millis(self.retry_wait_ms),
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn a_message_is_a_tag_a_time_and_a_record() {
         let fluentd = fluentd(&[("tag", "t"), ("labels", "tier")]);
-        let (packed, chunk) = fluentd.packed(&message("hello")).unwrap();
+        let (packed, chunk) = fluentd.encode(&message("hello")).unwrap();
         let (tag, time, record, options): Packed<i64> = rmp_serde::from_slice(&packed).unwrap();
         assert_eq!((tag.as_str(), time, chunk, options.len()), ("t", 1_767_323_045, None, 0));
         let expected = [
@@ -205,7 +205,7 @@ mod tests {
     #[test]
     fn a_time_may_have_nanoseconds() {
         let fluentd = fluentd(&[("tag", "t"), ("fluentd-sub-second-precision", "true")]);
-        let (packed, _) = fluentd.packed(&message("hello")).unwrap();
+        let (packed, _) = fluentd.encode(&message("hello")).unwrap();
         // An array of four, "t", and the type 0 with eight bytes.
         let expected =
             [&[0x94, 0xa1, b't', 0xd7, 0][..], &1_767_323_045_u32.to_be_bytes(), &678_901_234_u32.to_be_bytes()];
@@ -261,7 +261,7 @@ mod tests {
             ("fluentd-max-retries", "5"),
             ("fluentd-async-reconnect-interval", "2s"),
         ]);
-        let expected = Patience {
+        let expected = RetryPolicy {
             later: true,
             buffer: 2 << 20,
             delay: Duration::from_millis(250),

@@ -11,10 +11,10 @@ use serde_json::{Map, Value};
 
 use super::address::Address;
 use super::connection::{Connection, Tls};
-use super::{Driver, Message, Patience};
+use super::{Driver, Message, RetryPolicy};
 use crate::error::{Error, Result};
 use crate::logs::LogStream;
-use crate::logs::attributes::Subject;
+use crate::logs::attributes::ContainerInfo;
 use crate::logs::options::Options;
 
 /// Bytes of a message in one datagram, as Graylog's own clients cut it.
@@ -24,7 +24,7 @@ const CHUNKS_MAX: usize = 128;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Packing {
+enum CompressionType {
     Gzip,
     Zlib,
     None,
@@ -34,7 +34,7 @@ enum Packing {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Gelf {
     address: Address,
-    packing: Packing,
+    packing: CompressionType,
     /// 0 to 9.
     level: u32,
     attempts: u32,
@@ -49,9 +49,9 @@ impl Gelf {
     ///
     /// # Errors
     /// An option is invalid, or belongs to the other protocol.
-    pub(super) fn read(
+    pub(super) fn from_options(
         options: &mut Options<'_>,
-        subject: Subject<'_>,
+        subject: ContainerInfo<'_>,
         tag: String,
         attributes: BTreeMap<String, String>,
     ) -> Result<Self> {
@@ -60,13 +60,13 @@ impl Gelf {
             return refuse("gelf-address is a required parameter");
         };
         let address = Address::parse("gelf-address", address, None)?;
-        let packing = options.read("gelf-compression-type", |value| match value {
-            "gzip" => Some(Packing::Gzip),
-            "zlib" => Some(Packing::Zlib),
-            "none" => Some(Packing::None),
+        let packing = options.parse_with("gelf-compression-type", |value| match value {
+            "gzip" => Some(CompressionType::Gzip),
+            "zlib" => Some(CompressionType::Zlib),
+            "none" => Some(CompressionType::None),
             _ => None,
         })?;
-        let level = options.read("gelf-compression-level", |value| match value.parse::<i32>().ok()? {
+        let level = options.parse_with("gelf-compression-level", |value| match value.parse::<i32>().ok()? {
             -1 => Some(Compression::default().level()),
             level => u32::try_from(level).ok().filter(|level| *level <= 9),
         })?;
@@ -95,7 +95,7 @@ impl Gelf {
         let chosen = attributes.into_iter().map(|(name, value)| (format!("_{}", name.trim_start_matches('_')), value));
         Ok(Self {
             address,
-            packing: packing.unwrap_or(Packing::Gzip),
+            packing: packing.unwrap_or(CompressionType::Gzip),
             level: level.unwrap_or(1),
             attempts: attempts.unwrap_or(3),
             delay_s: delay.unwrap_or(1).into(),
@@ -118,16 +118,16 @@ impl Gelf {
         Value::Object(own.chain(fields).collect::<Map<_, _>>()).to_string().into_bytes()
     }
 
-    fn pack(&self, json: Vec<u8>) -> io::Result<Vec<u8>> {
+    fn compress(&self, json: Vec<u8>) -> io::Result<Vec<u8>> {
         let level = Compression::new(self.level);
         match self.packing {
-            Packing::None => Ok(json),
-            Packing::Gzip => {
+            CompressionType::None => Ok(json),
+            CompressionType::Gzip => {
                 let mut encoder = GzEncoder::new(Vec::new(), level);
                 encoder.write_all(&json)?;
                 encoder.finish()
             }
-            Packing::Zlib => {
+            CompressionType::Zlib => {
                 let mut encoder = ZlibEncoder::new(Vec::new(), level);
                 encoder.write_all(&json)?;
                 encoder.finish()
@@ -161,12 +161,16 @@ impl Driver for Gelf {
             json.push(0);
             return connection.send(&json);
         }
-        let datagrams = chunks(&self.pack(json)?, rand::random());
+        let datagrams = chunks(&self.compress(json)?, rand::random());
         datagrams.iter().try_for_each(|datagram| connection.send(datagram))
     }
 
-    fn patience(&self) -> Patience {
-        Patience { attempts: Some(self.attempts), delay: Duration::from_secs(self.delay_s), ..Patience::default() }
+    fn patience(&self) -> RetryPolicy {
+        RetryPolicy {
+            attempts: Some(self.attempts),
+            delay: Duration::from_secs(self.delay_s),
+            ..RetryPolicy::default()
+        }
     }
 }
 
@@ -197,7 +201,7 @@ mod tests {
             (&"hello".into(), &6.into(), &"prod".into())
         );
         assert_eq!((&said["_command"], &said["timestamp"]), (&"/entry serve -v".into(), &1_767_323_045.678.into()));
-        let packed = |packing| gelf(&[("gelf-compression-type", packing)]).pack(expected.clone()).unwrap();
+        let packed = |packing| gelf(&[("gelf-compression-type", packing)]).compress(expected.clone()).unwrap();
         let (mut one, mut two) = (Vec::new(), Vec::new());
         GzDecoder::new(packed("gzip").as_slice()).read_to_end(&mut one).unwrap();
         ZlibDecoder::new(packed("zlib").as_slice()).read_to_end(&mut two).unwrap();

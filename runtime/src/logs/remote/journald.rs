@@ -15,7 +15,7 @@ use skep_common::names::short_id;
 use super::connection::Connection;
 use super::{Driver, Message};
 use crate::logs::LogStream;
-use crate::logs::attributes::Subject;
+use crate::logs::attributes::ContainerInfo;
 
 const SOCKET: &str = "/run/systemd/journal/socket";
 
@@ -45,7 +45,7 @@ fn push(datagram: &mut Vec<u8>, name: &str, value: &str) {
 }
 
 impl Journald {
-    pub(super) fn new(subject: Subject<'_>, tag: String, attributes: BTreeMap<String, String>) -> Self {
+    pub(super) fn new(subject: ContainerInfo<'_>, tag: String, attributes: BTreeMap<String, String>) -> Self {
         let own = [
             ("CONTAINER_ID", short_id(subject.id)),
             ("CONTAINER_ID_FULL", subject.id),
@@ -122,7 +122,7 @@ mod tests {
     use nix::sys::socket::{ControlMessageOwned, recvmsg};
 
     use super::super::tests::{message, remote};
-    use super::super::{Piece, Remote};
+    use super::super::{PartialLine, Remote};
     use super::*;
 
     fn journald(options: &[(&str, &str)]) -> Journald {
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn fields_are_dockers() {
         let journald = journald(&[("labels", "com.x.team"), ("tag", "{{.Name}}")]);
-        let piece = Some(Piece { id: "p", ordinal: 2, last: false });
+        let piece = Some(PartialLine { id: "p", ordinal: 2, last: false });
         let said = String::from_utf8(journald.datagram(&Message { piece, ..message("two") })).unwrap();
         let id = "0123456789abcdef".repeat(4);
         let expected = format!(
@@ -161,7 +161,7 @@ mod tests {
         let mut parts = [IoSliceMut::new(&mut part)];
         let received = recvmsg::<()>(far.as_raw_fd(), &mut parts, Some(&mut space), MsgFlags::empty()).unwrap();
         let Some(ControlMessageOwned::ScmRights(files)) = received.cmsgs().unwrap().next() else { unreachable!() };
-        let mut file = std::fs::File::from(crate::kernel::sys::own(files[0]));
+        let mut file = std::fs::File::from(crate::kernel::sys::own_fd(files[0]));
         file.rewind().unwrap();
         let mut content = String::new();
         file.read_to_string(&mut content).unwrap();

@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 
 use self::connection::Connection;
 use self::queue::Queue;
-use super::attributes::{self, Subject};
+use super::attributes::{self, ContainerInfo};
 use super::file::LogFile;
 use super::options::Options;
 use super::{LogStream, entry};
@@ -44,7 +44,7 @@ use crate::launch::Launch;
 use crate::records::roots::Roots;
 
 /// How long the remaining entries may take to send after the container has exited: less than `kill` waits for the shim.
-pub(crate) const FAREWELL: Duration = Duration::from_secs(5);
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A remote log driver and its settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,14 +61,14 @@ impl Remote {
     ///
     /// # Errors
     /// There is no such driver, or an option is invalid.
-    pub(super) fn read(driver: &str, options: &mut Options<'_>, subject: Subject<'_>) -> Result<Self> {
-        let attributes = attributes::chosen(options, subject.labels, subject.env)?;
+    pub(super) fn from_options(driver: &str, options: &mut Options<'_>, subject: ContainerInfo<'_>) -> Result<Self> {
+        let attributes = attributes::take_attributes(options, subject.labels, subject.env)?;
         let tag = subject.tag(options.take("tag").unwrap_or("{{.ID}}"))?;
         Ok(match driver {
-            "syslog" => Self::Syslog(syslog::Syslog::read(options, subject, tag)?),
+            "syslog" => Self::Syslog(syslog::Syslog::from_options(options, subject, tag)?),
             "journald" => Self::Journald(journald::Journald::new(subject, tag, attributes)),
-            "fluentd" => Self::Fluentd(fluentd::Fluentd::read(options, subject, tag, attributes)?),
-            "gelf" => Self::Gelf(gelf::Gelf::read(options, subject, tag, attributes)?),
+            "fluentd" => Self::Fluentd(fluentd::Fluentd::from_options(options, subject, tag, attributes)?),
+            "gelf" => Self::Gelf(gelf::Gelf::from_options(options, subject, tag, attributes)?),
             _ => return Err(Error::InvalidConfig(format!("logger: no log driver named '{driver}' is registered"))),
         })
     }
@@ -91,7 +91,7 @@ struct Message<'a> {
     /// Without the end of the line.
     text: &'a str,
     /// Of a line that is longer than an entry may be.
-    piece: Option<Piece<'a>>,
+    piece: Option<PartialLine<'a>>,
     /// Identifies the sending process.
     epoch: &'a str,
     /// The sequence number of this message in that process.
@@ -100,7 +100,7 @@ struct Message<'a> {
 
 /// Which part of a line an entry is.
 #[derive(Debug, Clone, Copy)]
-struct Piece<'a> {
+struct PartialLine<'a> {
     /// All parts of the line have it.
     id: &'a str,
     /// 1 is the first.
@@ -117,14 +117,14 @@ trait Driver: Send {
     fn send(&self, connection: &mut Connection, message: &Message<'_>) -> io::Result<()>;
 
     /// How to behave while the collector is unreachable.
-    fn patience(&self) -> Patience {
-        Patience::default()
+    fn patience(&self) -> RetryPolicy {
+        RetryPolicy::default()
     }
 }
 
 /// Buffering and retry settings for when the collector is unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Patience {
+struct RetryPolicy {
     /// The container may start before the collector is reachable.
     later: bool,
     /// Bytes that may wait.
@@ -137,7 +137,7 @@ struct Patience {
     renew: Option<Duration>,
 }
 
-impl Default for Patience {
+impl Default for RetryPolicy {
     fn default() -> Self {
         Self { later: false, buffer: 1 << 20, delay: Duration::from_secs(1), attempts: None, renew: None }
     }
@@ -148,11 +148,11 @@ impl Default for Patience {
 pub(crate) fn main(roots: &Roots, id: &str, again: bool) -> i32 {
     let Ok(input) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return 125 };
     let launch = Launch::load(&roots.container(id)).map_err(|error| DisplayChain(&error).to_string());
-    match launch.and_then(|launch| begin(launch, again)) {
+    match launch.and_then(|launch| open_outputs(launch, again)) {
         Ok((file, queue)) => {
             crate::kernel::trim_memory();
             (&input).write_all(b"\n").ok();
-            pass(input, file, &queue);
+            forward_entries(input, file, &queue);
             0
         }
         Err(error) => {
@@ -162,21 +162,21 @@ pub(crate) fn main(roots: &Roots, id: &str, again: bool) -> i32 {
     }
 }
 
-fn begin(launch: Launch, again: bool) -> Result<(Option<LogFile>, Option<Arc<Queue>>), String> {
-    let queue = launch.log.remote.clone().map(|remote| sender::begin(remote, again)).transpose();
+fn open_outputs(launch: Launch, again: bool) -> Result<(Option<LogFile>, Option<Arc<Queue>>), String> {
+    let queue = launch.log.remote.clone().map(|remote| sender::spawn(remote, again)).transpose();
     let queue = queue.map_err(|error| error.to_string())?;
-    Ok((launch.log.kept().map(LogFile::new), queue))
+    Ok((launch.log.file_settings().map(LogFile::new), queue))
 }
 
 /// Passes entries on until there are none any more.
-fn pass(input: UnixStream, mut file: Option<LogFile>, queue: &Option<Arc<Queue>>) {
+fn forward_entries(input: UnixStream, mut file: Option<LogFile>, queue: &Option<Arc<Queue>>) {
     let (mut input, mut line) = (BufReader::new(input), Vec::new());
     while input.read_until(b'\n', &mut line).is_ok_and(|count| count > 0) {
         if let Some(entry) = entry::read(&line) {
             if let Some(file) = &mut file {
                 file.write(entry.time, entry.stream, &entry.line);
-                while file.waits_for().is_some() {
-                    file.go_on();
+                while file.blocked_on().is_some() {
+                    file.resume_after_compression();
                 }
             }
             if let Some(queue) = queue {
@@ -186,7 +186,7 @@ fn pass(input: UnixStream, mut file: Option<LogFile>, queue: &Option<Arc<Queue>>
         line.clear();
     }
     if let Some(queue) = queue {
-        queue.end(FAREWELL);
+        queue.close_and_drain(DRAIN_TIMEOUT);
     }
 }
 
@@ -200,7 +200,7 @@ mod tests {
     pub(super) fn remote(driver: &str, options: &[(&str, &str)]) -> Result<Remote> {
         let all = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let mut options = Options::new(driver, &all);
-        let remote = with_subject(|subject| Remote::read(driver, &mut options, subject))?;
+        let remote = with_subject(|subject| Remote::from_options(driver, &mut options, subject))?;
         options.finish().map(|()| remote)
     }
 

@@ -23,7 +23,7 @@ pub(super) struct Queue {
 
 #[derive(Debug, Default)]
 struct State {
-    entries: VecDeque<Next>,
+    entries: VecDeque<QueuedEntry>,
     bytes: usize,
     /// The collector accepts nothing.
     down: bool,
@@ -37,13 +37,13 @@ struct State {
 
 /// What is next.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Next {
+pub(super) struct QueuedEntry {
     /// Entries that are missing before it.
     pub(super) lost: u64,
     pub(super) entry: LogEntry,
 }
 
-fn size(entry: &LogEntry) -> usize {
+fn entry_size(entry: &LogEntry) -> usize {
     entry.line.len() + OVERHEAD
 }
 
@@ -68,7 +68,7 @@ impl Queue {
 
     /// Adds an entry. If the queue is full, waits for the consumer; if the collector is down, drops the entry.
     pub(super) fn push(&self, entry: LogEntry) {
-        let size = size(&entry);
+        let size = entry_size(&entry);
         let is_full = |state: &State| !state.entries.is_empty() && state.bytes + size > self.room;
         let mut state = self.state();
         while is_full(&state) && !state.down {
@@ -83,17 +83,17 @@ impl Queue {
         }
         state.bytes += size;
         let lost = std::mem::take(&mut state.lost);
-        state.entries.push_back(Next { lost, entry });
+        state.entries.push_back(QueuedEntry { lost, entry });
         self.changed.notify_all();
     }
 
     /// The next entry, when there is one; `None` when there will be none any more.
-    pub(super) fn next(&self) -> Option<Next> {
+    pub(super) fn next(&self) -> Option<QueuedEntry> {
         let state = self.state();
         let idle = |state: &mut State| state.entries.is_empty() && !state.ended;
         let mut state = self.changed.wait_while(state, idle).unwrap_or_else(PoisonError::into_inner);
         let next = state.entries.pop_front()?;
-        state.bytes -= size(&next.entry);
+        state.bytes -= entry_size(&next.entry);
         self.changed.notify_all();
         Some(next)
     }
@@ -104,18 +104,18 @@ impl Queue {
     }
 
     /// Marks all entries as sent or dropped.
-    pub(super) fn is_done(&self) {
+    pub(super) fn mark_done(&self) {
         self.state().done = true;
         self.changed.notify_all();
     }
 
     /// Marks the collector as up.
-    pub(super) fn is_up(&self) {
+    pub(super) fn mark_up(&self) {
         self.state().down = false;
     }
 
     /// Marks the collector as down and waits for `delay`. Returns true, at once, if the queue is closed.
-    pub(super) fn is_down(&self, delay: Duration) -> bool {
+    pub(super) fn mark_down_and_wait(&self, delay: Duration) -> bool {
         let mut state = self.state();
         state.down = true;
         self.changed.notify_all();
@@ -128,7 +128,7 @@ impl Queue {
     }
 
     /// Gives up all that waits, and `more` that were taken already.
-    pub(super) fn give_up(&self, more: u64) {
+    pub(super) fn drop_pending(&self, more: u64) {
         let mut state = self.state();
         let waiting: u64 = state.entries.drain(..).map(|next| next.lost + 1).sum();
         state.lost += more + waiting;
@@ -137,7 +137,7 @@ impl Queue {
     }
 
     /// Closes the queue and waits until it is drained, at most for `patience`.
-    pub(super) fn end(&self, patience: Duration) {
+    pub(super) fn close_and_drain(&self, patience: Duration) {
         let mut state = self.state();
         state.ended = true;
         self.changed.notify_all();
@@ -158,8 +158,8 @@ mod tests {
     }
 
     /// What is next, and how many are missing before it.
-    fn text(next: Option<Next>) -> (String, u64) {
-        let Next { entry, lost } = next.unwrap();
+    fn text(next: Option<QueuedEntry>) -> (String, u64) {
+        let QueuedEntry { entry, lost } = next.unwrap();
         (String::from_utf8(entry.line).unwrap(), lost)
     }
 
@@ -178,27 +178,27 @@ mod tests {
     #[test]
     fn while_nobody_takes_nobody_waits_and_what_is_lost_is_counted() {
         let queue = Queue::new(2 * OVERHEAD + 10, Duration::MAX);
-        assert!(!queue.is_down(Duration::ZERO));
+        assert!(!queue.mark_down_and_wait(Duration::ZERO));
         ["a", "b", "c", "d"].into_iter().for_each(|text| queue.push(entry(text)));
-        queue.is_up();
+        queue.mark_up();
         assert_eq!(text(queue.next()), ("a\n".to_owned(), 0));
         queue.push(entry("e"));
         assert_eq!(text(queue.next()), ("b\n".to_owned(), 0));
         assert_eq!(text(queue.next()), ("e\n".to_owned(), 2));
-        assert!(!queue.is_down(Duration::ZERO));
+        assert!(!queue.mark_down_and_wait(Duration::ZERO));
         ["f", "g", "h"].into_iter().for_each(|text| queue.push(entry(text)));
         assert_eq!(text(queue.next()), ("f\n".to_owned(), 0));
         queue.push(entry("i"));
         // "g", "h" and "i", and one that was taken.
-        queue.give_up(1);
+        queue.drop_pending(1);
         queue.push(entry("j"));
         assert_eq!(text(queue.next()), ("j\n".to_owned(), 4));
-        queue.give_up(1);
-        queue.end(Duration::ZERO);
-        assert!(queue.has_ended() && queue.is_down(Duration::MAX));
+        queue.drop_pending(1);
+        queue.close_and_drain(Duration::ZERO);
+        assert!(queue.has_ended() && queue.mark_down_and_wait(Duration::MAX));
         assert_eq!((queue.next(), queue.missing_at_end()), (None, 1));
-        queue.is_done();
-        queue.end(Duration::MAX);
+        queue.mark_done();
+        queue.close_and_drain(Duration::MAX);
     }
 
     #[test]

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::connection::Connection;
-use super::queue::{Next, Queue};
-use super::{Driver, Message, Patience, Piece, Remote};
+use super::queue::{Queue, QueuedEntry};
+use super::{Driver, Message, PartialLine, Remote, RetryPolicy};
 use crate::kernel::process;
 use crate::logs::LogStream;
 use crate::logs::entry::LogEntry;
@@ -14,10 +14,10 @@ use crate::logs::entry::LogEntry;
 /// The longest time between two attempts.
 const DELAY_MAX: Duration = Duration::from_secs(60);
 /// How long the container waits for a collector that is connected but stalled.
-const STANDSTILL: Duration = Duration::from_secs(1);
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why lines are missing.
-const UNTAKEN: &str = "the log collector did not accept them";
+const DROP_REASON: &str = "the log collector did not accept them";
 
 /// Sends what comes out of a queue.
 struct Sender {
@@ -35,14 +35,14 @@ struct Sender {
 ///
 /// # Errors
 /// The collector is unreachable, and the driver requires it at start.
-pub(super) fn begin(remote: Remote, again: bool) -> io::Result<Arc<Queue>> {
+pub(super) fn spawn(remote: Remote, again: bool) -> io::Result<Arc<Queue>> {
     let driver = remote.driver();
     let patience = driver.patience();
     let connection = match again || patience.later {
         true => None,
         false => Some((driver.connect()?, Instant::now())),
     };
-    let queue = Arc::new(Queue::new(patience.buffer, STANDSTILL));
+    let queue = Arc::new(Queue::new(patience.buffer, STALL_TIMEOUT));
     let epoch = skep_common::names::random_id();
     let sender = Sender { remote, queue: Arc::clone(&queue), connection, epoch, number: 0, lines: [None, None] };
     std::thread::Builder::new().name("sender".to_owned()).spawn(move || sender.run())?;
@@ -50,28 +50,28 @@ pub(super) fn begin(remote: Remote, again: bool) -> io::Result<Arc<Queue>> {
 }
 
 /// How long to wait after so many attempts.
-fn delay(patience: &Patience, attempts: u32) -> Duration {
+fn backoff_delay(patience: &RetryPolicy, attempts: u32) -> Duration {
     patience.delay.mul_f64(1.5_f64.powi(attempts.min(20) as i32)).min(DELAY_MAX)
 }
 
 impl Sender {
     fn run(mut self) {
-        while let Some(Next { lost, entry }) = self.queue.next() {
+        while let Some(QueuedEntry { lost, entry }) = self.queue.next() {
             if lost > 0 {
-                self.deliver(&LogEntry::missing(entry.time, lost, UNTAKEN), lost);
+                self.deliver(&LogEntry::missing(entry.time, lost, DROP_REASON), lost);
             }
             self.deliver(&entry, 1);
         }
         let lost = self.queue.missing_at_end();
         if lost > 0 {
-            self.deliver(&LogEntry::missing(process::now(), lost, UNTAKEN), lost);
+            self.deliver(&LogEntry::missing(process::now(), lost, DROP_REASON), lost);
         }
-        self.queue.is_done();
+        self.queue.mark_done();
     }
 
     /// Sends an entry, retrying as long as the policy allows. If it is dropped, it counts as `missing` lines.
     fn deliver(&mut self, entry: &LogEntry, missing: u64) {
-        let piece = self.piece(entry.stream, entry.line.ends_with(b"\n"));
+        let piece = self.track_partial_line(entry.stream, entry.line.ends_with(b"\n"));
         let text = String::from_utf8_lossy(&entry.line);
         self.number += 1;
         let patience = self.remote.driver().patience();
@@ -80,12 +80,12 @@ impl Sender {
                 time: entry.time,
                 stream: entry.stream,
                 text: text.strip_suffix('\n').unwrap_or(&text),
-                piece: piece.as_ref().map(|(id, ordinal, last)| Piece { id, ordinal: *ordinal, last: *last }),
+                piece: piece.as_ref().map(|(id, ordinal, last)| PartialLine { id, ordinal: *ordinal, last: *last }),
                 epoch: &self.epoch,
                 number: self.number,
             };
             match attempt_once(self.remote.driver(), &mut self.connection, &patience, &message) {
-                Ok(()) => return self.queue.is_up(),
+                Ok(()) => return self.queue.mark_up(),
                 Err(error) => tracing::debug!(%error, "not sent"),
             }
             self.connection = None;
@@ -93,14 +93,14 @@ impl Sender {
             match attempt {
                 // The collector may just have restarted.
                 0 => {}
-                _ if is_over => return self.queue.give_up(missing),
-                _ => _ = self.queue.is_down(delay(&patience, attempt - 1)),
+                _ if is_over => return self.queue.drop_pending(missing),
+                _ => _ = self.queue.mark_down_and_wait(backoff_delay(&patience, attempt - 1)),
             }
         }
     }
 
     /// Which part of a line an entry is, if it is not all of one.
-    fn piece(&mut self, stream: LogStream, ends: bool) -> Option<(String, u64, bool)> {
+    fn track_partial_line(&mut self, stream: LogStream, ends: bool) -> Option<(String, u64, bool)> {
         let line = &mut self.lines[stream as usize];
         let (id, ordinal) = match line.take() {
             Some((id, parts)) => (id, parts + 1),
@@ -117,7 +117,7 @@ impl Sender {
 fn attempt_once(
     driver: &dyn Driver,
     connection: &mut Option<(Connection, Instant)>,
-    patience: &Patience,
+    patience: &RetryPolicy,
     message: &Message<'_>,
 ) -> io::Result<()> {
     let is_good = connection
@@ -146,9 +146,9 @@ mod tests {
     fn what_is_missing_at_the_end_is_told() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = format!("tcp://{}", listener.local_addr().unwrap());
-        let queue = begin(remote("syslog", &[("syslog-address", address.as_str())]).unwrap(), false).unwrap();
-        queue.give_up(3);
-        queue.end(Duration::MAX);
+        let queue = spawn(remote("syslog", &[("syslog-address", address.as_str())]).unwrap(), false).unwrap();
+        queue.drop_pending(3);
+        queue.close_and_drain(Duration::MAX);
         let mut said = String::new();
         listener.accept().unwrap().0.read_to_string(&mut said).unwrap();
         assert!(said.ends_with(": skep: 3 lines are missing here: the log collector did not accept them\n"), "{said}");

@@ -10,11 +10,11 @@ use super::connection::{Connection, Tls};
 use super::{Driver, Message};
 use crate::error::{Error, Result};
 use crate::logs::LogStream;
-use crate::logs::attributes::Subject;
+use crate::logs::attributes::ContainerInfo;
 use crate::logs::options::Options;
 
 /// Where the machine's own syslog may be.
-const LOCAL: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
+const LOCAL_SOCKETS: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
 const PORT: u16 = 514;
 
 const FACILITIES: [&str; 24] = [
@@ -26,7 +26,7 @@ const DAEMON: usize = 3;
 /// How messages are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Form {
+enum SyslogFormat {
     /// As programs write to the machine's own syslog: without its name.
     Local,
     Rfc3164,
@@ -41,7 +41,7 @@ pub(crate) struct Syslog {
     /// `None`: the machine's own syslog.
     address: Option<Address>,
     facility: usize,
-    form: Form,
+    form: SyslogFormat,
     tls: Tls,
     tag: String,
     host: String,
@@ -52,7 +52,7 @@ impl Syslog {
     ///
     /// # Errors
     /// An option is invalid.
-    pub(super) fn read(options: &mut Options<'_>, subject: Subject<'_>, tag: String) -> Result<Self> {
+    pub(super) fn from_options(options: &mut Options<'_>, subject: ContainerInfo<'_>, tag: String) -> Result<Self> {
         let address = options.take("syslog-address");
         let address = address.map(|text| Address::parse("syslog-address", text, Some(PORT))).transpose()?;
         let facility = match options.take("syslog-facility") {
@@ -64,10 +64,10 @@ impl Syslog {
             }
         };
         let form = match options.take("syslog-format") {
-            None => Form::Local,
-            Some("rfc3164") => Form::Rfc3164,
-            Some("rfc5424") => Form::Rfc5424,
-            Some("rfc5424micro") => Form::Rfc5424Micro,
+            None => SyslogFormat::Local,
+            Some("rfc3164") => SyslogFormat::Rfc3164,
+            Some("rfc5424") => SyslogFormat::Rfc5424,
+            Some("rfc5424micro") => SyslogFormat::Rfc5424Micro,
             Some(_) => return Err(Error::InvalidConfig("Invalid syslog format".to_owned())),
         };
         let tls = Tls {
@@ -75,12 +75,12 @@ impl Syslog {
             certificate: options.take("syslog-tls-cert").map(Into::into),
             key: options.take("syslog-tls-key").map(Into::into),
             // As docker: that it is there is what counts.
-            is_blind: options.is_there("syslog-tls-skip-verify"),
+            is_blind: options.take_is_present("syslog-tls-skip-verify"),
         };
         Ok(Self { address, facility, form, tls, tag, host: subject.host.to_owned() })
     }
 
-    fn text(&self, message: &Message<'_>, zone: TimeZone, pid: u32) -> String {
+    fn format_message(&self, message: &Message<'_>, zone: TimeZone, pid: u32) -> String {
         let severity = if message.stream == LogStream::Stderr { 3 } else { 6 };
         let priority = self.facility * 8 + severity;
         let (Self { tag, host, .. }, text) = (self, message.text);
@@ -89,17 +89,19 @@ impl Syslog {
         let old = time.strftime("%b %e %H:%M:%S");
         let new = time.strftime("%Y-%m-%dT%H:%M:%S");
         let said = match self.form {
-            Form::Local => format!("<{priority}>{old} {tag}[{pid}]: {text}\n"),
-            Form::Rfc3164 => format!("<{priority}>{old} {host} {tag}[{pid}]: {text}\n"),
-            Form::Rfc5424 => format!("<{priority}>1 {new}{offset} {host} {tag} {pid} {tag} - {text}\n"),
-            Form::Rfc5424Micro => {
+            SyslogFormat::Local => format!("<{priority}>{old} {tag}[{pid}]: {text}\n"),
+            SyslogFormat::Rfc3164 => format!("<{priority}>{old} {host} {tag}[{pid}]: {text}\n"),
+            SyslogFormat::Rfc5424 => format!("<{priority}>1 {new}{offset} {host} {tag} {pid} {tag} - {text}\n"),
+            SyslogFormat::Rfc5424Micro => {
                 let micro = time.strftime("%6f");
                 format!("<{priority}>1 {new}.{micro}{offset} {host} {tag} {pid} {tag} - {text}\n")
             }
         };
         match (&self.address, self.form) {
             // RFC 5425: each message is counted.
-            (Some(Address::Tls(_)), Form::Rfc5424 | Form::Rfc5424Micro) => format!("{} {said}", said.len()),
+            (Some(Address::Tls(_)), SyslogFormat::Rfc5424 | SyslogFormat::Rfc5424Micro) => {
+                format!("{} {said}", said.len())
+            }
             _ => said,
         }
     }
@@ -110,13 +112,13 @@ impl Driver for Syslog {
         if let Some(address) = &self.address {
             return Connection::open(address, &self.tls);
         }
-        let found = LOCAL.iter().find_map(|path| Connection::datagrams(path.as_ref()).ok());
-        let found = found.or_else(|| LOCAL.iter().find_map(|path| Connection::unix(path.as_ref()).ok()));
+        let found = LOCAL_SOCKETS.iter().find_map(|path| Connection::datagrams(path.as_ref()).ok());
+        let found = found.or_else(|| LOCAL_SOCKETS.iter().find_map(|path| Connection::unix(path.as_ref()).ok()));
         found.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "Unix syslog delivery error"))
     }
 
     fn send(&self, connection: &mut Connection, message: &Message<'_>) -> io::Result<()> {
-        connection.send(self.text(message, TimeZone::system(), std::process::id()).as_bytes())
+        connection.send(self.format_message(message, TimeZone::system(), std::process::id()).as_bytes())
     }
 }
 
@@ -129,7 +131,7 @@ mod tests {
 
     fn said(options: &[(&str, &str)]) -> String {
         let Ok(Remote::Syslog(syslog)) = remote("syslog", options) else { return String::new() };
-        syslog.text(&message("hello"), TimeZone::UTC, 7)
+        syslog.format_message(&message("hello"), TimeZone::UTC, 7)
     }
 
     #[test]

@@ -60,7 +60,7 @@ pub(crate) fn resources(wanted: &Limits, device_rules: &[String], cpus: usize) -
 ///
 /// # Errors
 /// An option is unknown, or the size is invalid.
-pub(crate) fn own_files(options: &BTreeMap<String, String>) -> Result<Option<u64>> {
+pub(crate) fn storage_size_limit(options: &BTreeMap<String, String>) -> Result<Option<u64>> {
     let mut bytes = None;
     for (name, value) in options {
         if !name.eq_ignore_ascii_case("size") {
@@ -75,17 +75,17 @@ pub(crate) fn own_files(options: &BTreeMap<String, String>) -> Result<Option<u64
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 mod tests {
-    use super::{own_files, resources};
+    use super::{resources, storage_size_limit};
     use crate::kernel::CgroupLimits;
     use crate::records::config::Limits;
 
     #[test]
     fn storage_has_one_option() {
         let options = |name: &str, value: &str| [(name.to_owned(), value.to_owned())].into();
-        assert_eq!(own_files(&options("size", "10m")).unwrap(), Some(10 << 20));
-        assert_eq!(own_files(&options("size", "0")).unwrap(), None);
-        assert!(own_files(&options("size", "much")).is_err());
-        let refusal = own_files(&options("dm.basesize", "1g")).unwrap_err().to_string();
+        assert_eq!(storage_size_limit(&options("size", "10m")).unwrap(), Some(10 << 20));
+        assert_eq!(storage_size_limit(&options("size", "0")).unwrap(), None);
+        assert!(storage_size_limit(&options("size", "much")).is_err());
+        let refusal = storage_size_limit(&options("dm.basesize", "1g")).unwrap_err().to_string();
         assert!(refusal.starts_with("unknown option dm.basesize"), "{refusal}");
     }
 

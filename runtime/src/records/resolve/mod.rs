@@ -21,7 +21,7 @@ use skep_common::signal;
 use skep_image::ImageConfig;
 
 pub(crate) use self::environment::merge as merge_variables;
-pub(crate) use self::limits::{own_files, resources};
+pub(crate) use self::limits::{resources, storage_size_limit};
 pub(crate) use self::mounts::mounts;
 pub(crate) use self::process::process;
 pub(crate) use self::security::security;
@@ -45,8 +45,8 @@ pub(crate) fn resolve(config: &ContainerConfig, image: &ImageConfig) -> Result<R
         entrypoint,
         cmd,
         env: environment::merge(&config.env, &image.env),
-        working_dir: first_filled(config.working_dir.as_deref(), &image.working_dir).unwrap_or("/").to_owned(),
-        user: first_filled(config.user.as_deref(), &image.user).unwrap_or_default().to_owned(),
+        working_dir: first_non_empty(config.working_dir.as_deref(), &image.working_dir).unwrap_or("/").to_owned(),
+        user: first_non_empty(config.user.as_deref(), &image.user).unwrap_or_default().to_owned(),
         labels: labels::labels(&config.labels, &image.labels),
         stop_signal,
         stop_timeout: config.stop_timeout.unwrap_or(10),
@@ -57,7 +57,7 @@ pub(crate) fn resolve(config: &ContainerConfig, image: &ImageConfig) -> Result<R
     })
 }
 
-fn first_filled<'a>(first: Option<&'a str>, second: &'a str) -> Option<&'a str> {
+fn first_non_empty<'a>(first: Option<&'a str>, second: &'a str) -> Option<&'a str> {
     first.filter(|text| !text.is_empty()).or((!second.is_empty()).then_some(second))
 }
 

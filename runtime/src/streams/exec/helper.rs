@@ -26,14 +26,14 @@ use crate::launch::Launch;
 use crate::logs::LogStream;
 use crate::records::roots::Roots;
 use crate::shim_log;
-use crate::streams::control::{self, Begun, Ended, ExecOrder, NotBegun, kind};
+use crate::streams::control::{self, Ended, ExecRequest, ExecStartError, ExecStarted, kind};
 use crate::streams::framed::FramedSocket;
-use crate::streams::stdio::StreamEnds;
+use crate::streams::stdio::HostStdio;
 
 /// Bytes of one read.
 const READ_SIZE: usize = 16 << 10;
 /// Output that waits for the client, from which on no more is read from the program, bytes.
-const SLOW: usize = 128 << 10;
+const BACKPRESSURE_THRESHOLD: usize = 128 << 10;
 /// Bytes that are still read of one stream once the program has ended: more than a pipe or a terminal holds. What
 /// another process goes on writing into it is not waited for.
 const DRAIN_MAX: usize = 1 << 20;
@@ -42,67 +42,67 @@ const DRAIN_MAX: usize = 1 << 20;
 pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
     let Ok(socket) = std::io::stdin().as_fd().try_clone_to_owned() else { return 125 };
     let mut socket = UnixStream::from(socket);
-    match begin(roots, id, &mut socket) {
+    match start_process(roots, id, &mut socket) {
         Ok(None) => 0,
         Ok(Some(mut helper)) => {
             // The helper's own is the last one: a client that leaves sees the connection close.
             drop(socket);
-            helper.turn()
+            helper.run_event_loop()
         }
         Err(failure) => {
-            control::send(&mut socket, kind::NOT_BEGUN, &failure).ok();
+            control::send(&mut socket, kind::EXEC_FAILED, &failure).ok();
             1
         }
     }
 }
 
-fn other(error: &Error) -> NotBegun {
-    NotBegun::Other(DisplayChain(error).to_string())
+fn other_start_error(error: &Error) -> ExecStartError {
+    ExecStartError::Other(DisplayChain(error).to_string())
 }
 
 /// Executes the program and answers the client. `None` when nothing of it has to be kept.
-fn begin(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Option<Helper>, NotBegun> {
+fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Option<Helper>, ExecStartError> {
     let failed = |error: KernelError| match error {
-        KernelError::Process(error) => NotBegun::Process(error),
-        KernelError::NotRunning(_) => NotBegun::NotRunning,
-        KernelError::Paused(_) => NotBegun::Paused,
-        error => NotBegun::Other(DisplayChain(&error).to_string()),
+        KernelError::Process(error) => ExecStartError::Process(error),
+        KernelError::NotRunning(_) => ExecStartError::NotRunning,
+        KernelError::Paused(_) => ExecStartError::Paused,
+        error => ExecStartError::Other(DisplayChain(&error).to_string()),
     };
     kernel::prepare_process().map_err(failed)?;
-    inherited::leave_caller(c"skep-exec", socket.as_fd()).map_err(failed)?;
-    shim_log::keep(&roots.root);
-    cgroup::leave_callers(&roots.cgroup_parent, &[]);
-    let order: ExecOrder = control::read_long(socket, kind::EXEC_ORDER)
-        .map_err(|source| other(&Error::system("receive the exec request")(source)))?;
-    let launch = Launch::load(&roots.container(id)).map_err(|error| other(&error))?;
+    inherited::detach_from_caller(c"skep-exec", socket.as_fd()).map_err(failed)?;
+    shim_log::init(&roots.root);
+    cgroup::move_to_shim_cgroup(&roots.cgroup_parent, &[]);
+    let order: ExecRequest = control::read_chunked_json(socket, kind::EXEC_REQUEST)
+        .map_err(|source| other_start_error(&Error::system("receive the exec request")(source)))?;
+    let launch = Launch::load(&roots.container(id)).map_err(|error| other_start_error(&error))?;
     let config = ExecConfig {
         container: &launch.container,
         init_pid: order.init.pid,
         init_start_time: order.init.start_time,
-        process: process_of(&launch.container.process, &order.options),
+        process: build_exec_process(&launch.container.process, &order.options),
         privileged: order.options.privileged || launch.container.privileged,
     };
     // Blocked before the program exists, so that its end cannot be missed.
-    let signals = signals().map_err(|error| other(&error))?;
-    let streams = |source| other(&Error::system("pipe2")(source));
+    let signals = create_signalfd().map_err(|error| other_start_error(&error))?;
+    let streams = |source| other_start_error(&Error::system("pipe2")(source));
     let (mut ends, stdio) = match order.detached && !order.options.tty {
-        true => (StreamEnds::default(), Stdio::Fds { stdin: None, stdout: None, stderr: None }),
-        false => StreamEnds::new(order.options.tty, order.options.stdin).map_err(streams)?,
+        true => (HostStdio::default(), Stdio::Fds { stdin: None, stdout: None, stderr: None }),
+        false => HostStdio::new(order.options.tty, order.options.stdin).map_err(streams)?,
     };
     let mut child = spawn(&config, stdio).map_err(failed)?;
     if let Some(master) = child.pty_master.take() {
         let opened = ends.set_terminal(master, order.options.stdin);
-        opened.map_err(|source| other(&Error::system("open the terminal")(source)))?;
+        opened.map_err(|source| other_start_error(&Error::system("open the terminal")(source)))?;
     }
     let exec = order.options.id.clone().unwrap_or_else(skep_common::names::random_id);
-    let told = Told { roots: roots.clone(), container: id.to_owned(), exec };
+    let told = ExecEvents { roots: roots.clone(), container: id.to_owned(), exec };
     let command = order.options.args.join(" ");
-    told.say(&format!("exec_create: {command}"), &[]);
-    told.say(&format!("exec_start: {command}"), &[]);
+    told.emit(&format!("exec_create: {command}"), &[]);
+    told.emit(&format!("exec_start: {command}"), &[]);
     let start_time = kernel::start_time(child.pid).unwrap_or(0);
-    let begun = Begun { process: ProcessId { pid: child.pid, start_time }, warnings: child.warnings };
+    let begun = ExecStarted { process: ProcessId { pid: child.pid, start_time }, warnings: child.warnings };
     // A client that is gone by now has left a program that runs.
-    control::send(socket, kind::BEGUN, &begun).ok();
+    control::send(socket, kind::EXEC_STARTED, &begun).ok();
     if order.detached && !order.options.tty {
         return Ok(None);
     }
@@ -114,7 +114,7 @@ fn begin(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Option<Help
     Ok(Some(Helper { program, told, signals, client, hangs_up, ends, exit_code: None, left: [DRAIN_MAX; 2] }))
 }
 
-fn process_of(base: &Process, options: &ExecOptions) -> Process {
+fn build_exec_process(base: &Process, options: &ExecOptions) -> Process {
     let name = |variable: &String| variable.split('=').next().map(str::to_owned);
     let mut env = base.env.clone();
     if options.tty && !env.iter().any(|variable| variable.starts_with("TERM=")) {
@@ -137,7 +137,7 @@ fn process_of(base: &Process, options: &ExecOptions) -> Process {
     }
 }
 
-fn signals() -> Result<SignalFd> {
+fn create_signalfd() -> Result<SignalFd> {
     let mut mask = SigSet::empty();
     mask.add(Signal::SIGCHLD);
     mask.add(Signal::SIGPIPE);
@@ -147,30 +147,30 @@ fn signals() -> Result<SignalFd> {
 }
 
 /// Writes the exec's events to the journal.
-struct Told {
+struct ExecEvents {
     roots: Roots,
     container: String,
     /// By which its events belong together.
     exec: String,
 }
 
-impl Told {
-    fn say(&self, action: &str, more: &[(&str, &str)]) {
+impl ExecEvents {
+    fn emit(&self, action: &str, more: &[(&str, &str)]) {
         let more: Vec<(&str, &str)> = more.iter().copied().chain([("execID", self.exec.as_str())]).collect();
-        Journal::new(&self.roots).container_at(&self.roots.container(&self.container), action, &more);
+        Journal::new(&self.roots).container_from_disk(&self.roots.container(&self.container), action, &more);
     }
 }
 
 /// The state of a running helper.
 struct Helper {
     program: i32,
-    told: Told,
+    told: ExecEvents,
     signals: SignalFd,
     /// `None` once it is gone.
     client: Option<FramedSocket>,
     /// Hang up on the program if the client disconnects without detaching.
     hangs_up: bool,
-    ends: StreamEnds,
+    ends: HostStdio,
     /// Of the program, once it has ended.
     exit_code: Option<i32>,
     /// Bytes still to be read of each stream after the end.
@@ -178,7 +178,7 @@ struct Helper {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Source {
+enum EventSource {
     Signals,
     Client,
     Input,
@@ -189,16 +189,16 @@ const OUTPUTS: [LogStream; 2] = [LogStream::Stdout, LogStream::Stderr];
 
 impl Helper {
     /// Runs until the program has exited and the client has been told.
-    fn turn(&mut self) -> i32 {
+    fn run_event_loop(&mut self) -> i32 {
         let mut buffer = vec![0; READ_SIZE];
         loop {
-            let Ok(happened) = self.wait() else { return 1 };
+            let Ok(happened) = self.poll_events() else { return 1 };
             for (source, events) in happened {
                 match source {
-                    Source::Signals => self.on_signals(),
-                    Source::Client => self.on_client(events),
-                    Source::Input => self.ends.flush(),
-                    Source::Output(stream) => _ = self.pass(stream, &mut buffer),
+                    EventSource::Signals => self.on_signals(),
+                    EventSource::Client => self.on_client(events),
+                    EventSource::Input => self.ends.flush(),
+                    EventSource::Output(stream) => _ = self.forward_once(stream, &mut buffer),
                 }
             }
             if self.client.as_ref().is_some_and(FramedSocket::is_gone) {
@@ -209,26 +209,26 @@ impl Helper {
                 }
             }
             if let Some(exit_code) = self.exit_code
-                && OUTPUTS.into_iter().all(|stream| self.is_dry(stream, &mut buffer))
+                && OUTPUTS.into_iter().all(|stream| self.drain_step(stream, &mut buffer))
             {
-                self.say_farewell(exit_code);
+                self.send_exit_and_flush(exit_code);
                 return 0;
             }
         }
     }
 
-    fn wait(&self) -> nix::Result<Vec<(Source, PollFlags)>> {
-        let mut watched: Vec<(Source, BorrowedFd<'_>, PollFlags)> =
-            vec![(Source::Signals, self.signals.as_fd(), PollFlags::POLLIN)];
+    fn poll_events(&self) -> nix::Result<Vec<(EventSource, PollFlags)>> {
+        let mut watched: Vec<(EventSource, BorrowedFd<'_>, PollFlags)> =
+            vec![(EventSource::Signals, self.signals.as_fd(), PollFlags::POLLIN)];
         if let Some(client) = &self.client {
             let mut flags = PollFlags::empty();
             flags.set(PollFlags::POLLIN, !self.ends.input_is_full());
-            flags.set(PollFlags::POLLOUT, client.waiting() > 0);
-            watched.push((Source::Client, client.as_fd(), flags));
+            flags.set(PollFlags::POLLOUT, client.pending_bytes() > 0);
+            watched.push((EventSource::Client, client.as_fd(), flags));
         }
-        watched.extend(self.ends.waiting_input().map(|fd| (Source::Input, fd, PollFlags::POLLOUT)));
+        watched.extend(self.ends.waiting_input().map(|fd| (EventSource::Input, fd, PollFlags::POLLOUT)));
         if !self.client_is_slow() {
-            let output = |stream| Some((Source::Output(stream), self.ends.output(stream)?, PollFlags::POLLIN));
+            let output = |stream| Some((EventSource::Output(stream), self.ends.output(stream)?, PollFlags::POLLIN));
             watched.extend(OUTPUTS.into_iter().filter_map(output));
         }
         let mut fds: Vec<PollFd<'_>> = watched.iter().map(|(_, fd, flags)| PollFd::new(*fd, *flags)).collect();
@@ -246,7 +246,7 @@ impl Helper {
     }
 
     fn client_is_slow(&self) -> bool {
-        self.client.as_ref().is_some_and(|client| client.waiting() > SLOW)
+        self.client.as_ref().is_some_and(|client| client.pending_bytes() > BACKPRESSURE_THRESHOLD)
     }
 
     fn on_signals(&mut self) {
@@ -263,7 +263,7 @@ impl Helper {
                 self.exit_code = Some(125);
             }
         }
-        self.told.say("exec_die", &[("exitCode", &self.exit_code.unwrap_or_default().to_string())]);
+        self.told.emit("exec_die", &[("exitCode", &self.exit_code.unwrap_or_default().to_string())]);
     }
 
     fn on_client(&mut self, events: PollFlags) {
@@ -291,12 +291,12 @@ impl Helper {
         }
         if leaves {
             self.client = None;
-            self.told.say("exec_detach", &[]);
+            self.told.emit("exec_detach", &[]);
         }
     }
 
     /// One read of one stream; the bytes that it gave, `None` when there is nothing now.
-    fn pass(&mut self, stream: LogStream, buffer: &mut [u8]) -> Option<usize> {
+    fn forward_once(&mut self, stream: LogStream, buffer: &mut [u8]) -> Option<usize> {
         let count = self.ends.read(stream, buffer)?;
         let frame = match stream {
             LogStream::Stdout => kind::STDOUT,
@@ -309,21 +309,21 @@ impl Helper {
     }
 
     /// After the program's end: whether nothing is left of a stream. Reads on in it, if the client keeps up.
-    fn is_dry(&mut self, stream: LogStream, buffer: &mut [u8]) -> bool {
+    fn drain_step(&mut self, stream: LogStream, buffer: &mut [u8]) -> bool {
         if self.left[stream as usize] == 0 {
             return true;
         }
         if self.client_is_slow() {
             return false;
         }
-        let read = self.pass(stream, buffer);
+        let read = self.forward_once(stream, buffer);
         let left = &mut self.left[stream as usize];
         *left = read.map_or(0, |count| left.saturating_sub(count));
         *left == 0
     }
 
     /// Tells the client how it ended, and waits until it has read everything or is gone.
-    fn say_farewell(&mut self, exit_code: i32) {
+    fn send_exit_and_flush(&mut self, exit_code: i32) {
         let Some(client) = &mut self.client else { return };
         client.finish(kind::ENDED, &serde_json::to_vec(&Ended { exit_code }).unwrap_or_default());
         while !client.is_gone() {
@@ -347,7 +347,7 @@ mod tests {
         let resolved = ResolvedConfig { user: "web".to_owned(), ..Default::default() };
         let first = resolve::process(&config, &resolved, "h").unwrap();
         let user = |spec: Option<&str>| {
-            process_of(&first, &ExecOptions { user: spec.map(str::to_owned), ..Default::default() }).user
+            build_exec_process(&first, &ExecOptions { user: spec.map(str::to_owned), ..Default::default() }).user
         };
         for (asked, spec) in [(None, "web"), (Some("4711"), "4711"), (Some("root:wheel"), "root:wheel")] {
             assert_eq!(user(asked), User { spec: spec.to_owned(), additional_groups: config.group_add.clone() });

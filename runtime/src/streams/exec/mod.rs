@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 use crate::error::{Error, Result};
 use crate::kernel::KernelError;
 use crate::kernel::helper::Helper;
-use crate::records::transitions::Verb;
+use crate::records::transitions::Operation;
 use crate::runtime::Runtime;
-use crate::streams::control::{self, Begun, ExecOrder, NotBegun, kind};
+use crate::streams::control::{self, ExecRequest, ExecStartError, ExecStarted, kind};
 use crate::streams::session::Session;
 
 /// What to run.
@@ -55,9 +55,9 @@ impl Runtime {
     /// # Errors
     /// [`Error::NotRunning`], [`Error::Paused`]; [`Error::Exec`] with docker's words and exit code.
     pub fn exec(&self, name_or_id: &str, options: &ExecOptions) -> Result<Session> {
-        let (id, socket, begun) = self.begin_exec(name_or_id, options.clone(), false)?;
-        let session = Session::of_exec(id, begun.process, socket)?;
-        Ok(session.with(options.tty, options.stdin, begun.warnings))
+        let (id, socket, begun) = self.start_exec_process(name_or_id, options.clone(), false)?;
+        let session = Session::for_exec(id, begun.process, socket)?;
+        Ok(session.with_settings(options.tty, options.stdin, begun.warnings))
     }
 
     /// Runs a program in a container, and leaves it alone. It has no input, and its output goes nowhere.
@@ -66,7 +66,7 @@ impl Runtime {
     /// As [`Runtime::exec`].
     pub fn exec_detached(&self, name_or_id: &str, options: &ExecOptions) -> Result<()> {
         let options = ExecOptions { stdin: false, ..options.clone() };
-        self.begin_exec(name_or_id, options, true).map(drop)
+        self.start_exec_process(name_or_id, options, true).map(drop)
     }
 
     /// The id of a container in which programs can be run now.
@@ -75,48 +75,48 @@ impl Runtime {
     /// [`Error::NotRunning`], [`Error::Paused`], [`Error::Restarting`].
     pub fn ready_for_exec(&self, name_or_id: &str) -> Result<String> {
         let (record, state) = self.record(name_or_id)?;
-        Verb::Exec.require(state.status, &record.id)?;
+        Operation::Exec.require(state.status, &record.id)?;
         Ok(record.id)
     }
 
-    fn begin_exec(
+    fn start_exec_process(
         &self,
         name_or_id: &str,
         options: ExecOptions,
         detached: bool,
-    ) -> Result<(String, UnixStream, Begun)> {
+    ) -> Result<(String, UnixStream, ExecStarted)> {
         let (record, state) = self.record(name_or_id)?;
-        Verb::Exec.require(state.status, &record.id)?;
+        Operation::Exec.require(state.status, &record.id)?;
         let init = state.init.ok_or_else(|| Error::NotRunning(record.id.clone()))?;
-        let mut socket = self.spawn_helper(&record.id)?;
-        let order = ExecOrder { init, options, detached };
+        let mut socket = self.spawn_exec_helper(&record.id)?;
+        let order = ExecRequest { init, options, detached };
         let mut bytes = Vec::new();
-        control::push_long(&mut bytes, kind::EXEC_ORDER, &order);
+        control::push_chunked_json(&mut bytes, kind::EXEC_REQUEST, &order);
         let failed = Error::system("communicate with the exec helper");
         let answer = socket.write_all(&bytes).and_then(|()| control::read_frame(&mut socket)).map_err(failed)?;
         let failure = match answer {
-            Some((kind::BEGUN, text)) => {
+            Some((kind::EXEC_STARTED, text)) => {
                 let begun = serde_json::from_slice(&text).map_err(io::Error::from);
                 return Ok((record.id, socket, begun.map_err(Error::system("read from the exec helper"))?));
             }
-            Some((kind::NOT_BEGUN, text)) => {
-                serde_json::from_slice(&text).unwrap_or_else(|error| NotBegun::Other(error.to_string()))
+            Some((kind::EXEC_FAILED, text)) => {
+                serde_json::from_slice(&text).unwrap_or_else(|error| ExecStartError::Other(error.to_string()))
             }
             Some(_) | None => return Err(Error::ExecLost(record.id)),
         };
         Err(Error::Exec(Box::new(match failure {
-            NotBegun::Process(error) => KernelError::Process(error),
-            NotBegun::NotRunning => KernelError::NotRunning(record.id),
-            NotBegun::Paused => KernelError::Paused(record.id),
-            NotBegun::Other(message) => KernelError::Reported(message),
+            ExecStartError::Process(error) => KernelError::Process(error),
+            ExecStartError::NotRunning => KernelError::NotRunning(record.id),
+            ExecStartError::Paused => KernelError::Paused(record.id),
+            ExecStartError::Other(message) => KernelError::Reported(message),
         })))
     }
 
     /// Starts the process behind `exec`; the socket to it.
-    fn spawn_helper(&self, id: &str) -> Result<UnixStream> {
+    fn spawn_exec_helper(&self, id: &str) -> Result<UnixStream> {
         let (ours, theirs) = UnixStream::pair().map_err(Error::system("socketpair"))?;
         let helper = Helper::sealed("skep-exec").map_err(|source| Error::Exec(Box::new(source)))?;
-        let helper = helper.args(["__exec"]).args(self.roots().arguments(id));
+        let helper = helper.args(["__exec"]).args(self.roots().helper_arguments(id));
         helper.start(Some(theirs.as_fd()), None).map_err(Error::system("start the exec helper"))?;
         Ok(ours)
     }

@@ -18,21 +18,23 @@ use skep_runtime::config::TASK_LABEL;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-use super::{ARRIVAL_PATIENCE, Lease, aliases, arrival, directory, endpoint, lent_address};
+use super::{
+    Lease, NETWORK_READY_TIMEOUT, aliases, find_swarm_endpoint, leased_address, leases_directory, wait_for_overlay,
+};
 use crate::ErrorKind;
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
 use crate::streams;
 
 /// How often all leases are scanned. A younger lease may belong to a container that is being created or about to start.
-const PERIOD: Duration = Duration::from_secs(30);
+const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The delay before a scan after the agent starts or a container exits, and before a retry when no manager answered.
-const SOON: Duration = Duration::from_secs(2);
+const RESCAN_DELAY: Duration = Duration::from_secs(2);
 
 /// A container event that its network peers need to know about.
-enum Change {
+enum ContainerChange {
     /// One runs no more.
     Ended,
     /// The one with this id runs, has another name, or is gone.
@@ -40,55 +42,56 @@ enum Change {
 }
 
 /// The state of a lease's container.
-enum Fate {
+enum LeaseState {
     /// It is gone, or has left the network.
     Gone,
     /// It exists, in this state.
-    There(News),
+    There(AttachmentUpdate),
     /// The container has this address, but the node no longer gets a lease for it: the swarm was restored, or the node
     /// rejoined. Without an address there is no local evidence either way, so the swarm is assumed not to know it.
     Forgotten(UpdateAttachmentRequest, Option<Ipv4Addr>),
 }
 
 /// The update for the swarm, and the time of the lease: a renewed lease needs the update again.
-type News = (UpdateAttachmentRequest, SystemTime);
+type AttachmentUpdate = (UpdateAttachmentRequest, SystemTime);
 
 /// Reconciles leases for the life of the agent. `stirred` is notified whenever containers may have been added or
 /// removed.
 pub(crate) async fn janitor(engine: Engine, runtime: Runtime, stirred: Arc<Notify>) {
-    let (mut changes, mut told, mut next) = (changes(&runtime).await, BTreeMap::new(), Instant::now() + SOON);
+    let (mut changes, mut told, mut next) =
+        (watch_container_changes(&runtime).await, BTreeMap::new(), Instant::now() + RESCAN_DELAY);
     loop {
         // Cancel safe: a change is either taken or still in the stream.
         let only = tokio::select! {
             () = sleep_until(next) => None,
             Some(change) = changes.next() => match change {
-                Change::Other(container) => Some(container),
+                ContainerChange::Other(container) => Some(container),
                 // Delayed, so that a container that restarts at once never disappears from other nodes.
-                Change::Ended => {
+                ContainerChange::Ended => {
                     stirred.notify_one();
-                    next = next.min(Instant::now() + SOON);
+                    next = next.min(Instant::now() + RESCAN_DELAY);
                     continue;
                 }
             },
         };
         stirred.notify_one();
         if only.is_none() {
-            next = Instant::now() + PERIOD;
+            next = Instant::now() + SCAN_INTERVAL;
         }
-        if let Err(error) = look(&engine, &runtime, only, &mut told).await {
+        if let Err(error) = reconcile_leases(&engine, &runtime, only, &mut told).await {
             tracing::debug!(error = chain_of(&error), "cannot report containers to the swarm; will retry");
             // An agent that joins is there before the swarm.
             if error.kind().is_retryable() || error.kind() == ErrorKind::NotInSwarm {
-                next = next.min(Instant::now() + SOON);
+                next = next.min(Instant::now() + RESCAN_DELAY);
             }
         }
     }
 }
 
 /// Future changes to all containers except tasks.
-async fn changes(runtime: &Runtime) -> BoxStream<'static, Change> {
+async fn watch_container_changes(runtime: &Runtime) -> BoxStream<'static, ContainerChange> {
     let runtime = runtime.clone();
-    let events = match aside(move || Ok(runtime.journal().read(None, None)?)).await {
+    let events = match run_blocking(move || Ok(runtime.journal().read(None, None)?)).await {
         Ok(reader) => streams::events(reader),
         Err(error) => {
             tracing::warn!(
@@ -102,8 +105,8 @@ async fn changes(runtime: &Runtime) -> BoxStream<'static, Change> {
     let events = events.take_while(|event| std::future::ready(event.is_ok())).filter_map(async |event| {
         let event = event.ok().filter(|event| !event.attributes.contains_key(TASK_LABEL))?;
         match event.action.as_str() {
-            "die" | "stop" => Some(Change::Ended),
-            "start" | "rename" | "destroy" => Some(Change::Other(event.id)),
+            "die" | "stop" => Some(ContainerChange::Ended),
+            "start" | "rename" | "destroy" => Some(ContainerChange::Other(event.id)),
             _ => None,
         }
     });
@@ -111,26 +114,26 @@ async fn changes(runtime: &Runtime) -> BoxStream<'static, Change> {
 }
 
 /// Reports changes to the swarm, for all containers or `only` one.
-async fn look(
+async fn reconcile_leases(
     engine: &Engine,
     runtime: &Runtime,
     only: Option<String>,
-    told: &mut BTreeMap<Lease, News>,
+    told: &mut BTreeMap<Lease, AttachmentUpdate>,
 ) -> Result<()> {
-    let (markers, records, container) = (directory(engine), runtime.clone(), only.clone());
-    let fates = aside(move || Ok(fates(&markers, &records, container.as_deref()))).await?;
+    let (markers, records, container) = (leases_directory(engine), runtime.clone(), only.clone());
+    let fates = run_blocking(move || Ok(scan_leases(&markers, &records, container.as_deref()))).await?;
     told.retain(|lease, _| fates.contains_key(lease) || only.as_ref().is_some_and(|only| *only != lease.container));
     let mut outcome = Ok(());
     for (lease, fate) in fates {
         let done = match fate {
-            Fate::Gone => engine.give_back(&[lease]).await,
-            Fate::Forgotten(news, address) => {
+            LeaseState::Gone => engine.try_release_leases(&[lease]).await,
+            LeaseState::Forgotten(news, address) => {
                 told.remove(&lease);
-                let lent = lend_again(engine, runtime, news, address).await;
-                take_back_if_left(engine, runtime, lease).await.and(lent)
+                let lent = reacquire_lease(engine, runtime, news, address).await;
+                release_if_detached(engine, runtime, lease).await.and(lent)
             }
-            Fate::There(news) if told.get(&lease) == Some(&news) => continue,
-            Fate::There(news) => {
+            LeaseState::There(news) if told.get(&lease) == Some(&news) => continue,
+            LeaseState::There(news) => {
                 // Without a response, it is unknown whether the managers have the old or the new state.
                 told.remove(&lease);
                 let answer = engine.agent().await?.update_attachment(news.0.clone()).await;
@@ -146,7 +149,7 @@ async fn look(
 }
 
 /// Leases a container's address again. If it has been taken meanwhile, the container gets a new one.
-async fn lend_again(
+async fn reacquire_lease(
     engine: &Engine,
     runtime: &Runtime,
     news: UpdateAttachmentRequest,
@@ -163,7 +166,7 @@ async fn lend_again(
     };
     let Some(had) = had else {
         let known = client.create_attachment(request(String::new())).await?.attachment;
-        if known.is_none_or(|known| is_news(&news, &known)) {
+        if known.is_none_or(|known| differs_from_attachment(&news, &known)) {
             client.update_attachment(news).await?;
         }
         return Ok(());
@@ -176,46 +179,46 @@ async fn lend_again(
         answer => answer?,
     };
     client.update_attachment(news).await?;
-    let address = lent_address(&answer)?;
+    let address = leased_address(&answer)?;
     if address != had {
-        arrival(runtime.net(), &container, &network, address, None).await?;
+        wait_for_overlay(runtime.net(), &container, &network, address, None).await?;
         let runtime = runtime.clone();
-        aside(move || Ok(runtime.change_address(&container, &network, address)?)).await?;
+        run_blocking(move || Ok(runtime.change_address(&container, &network, address)?)).await?;
     }
     Ok(())
 }
 
-fn is_news(news: &UpdateAttachmentRequest, known: &Attachment) -> bool {
+fn differs_from_attachment(news: &UpdateAttachmentRequest, known: &Attachment) -> bool {
     news.container_name != known.container_name || news.aliases != known.aliases || news.resting != known.resting
 }
 
 /// Releases the lease if the container left meanwhile: its own release may have come before the new lease. Its record
 /// changes before it releases anything, so one of the two releases always comes last.
-async fn take_back_if_left(engine: &Engine, runtime: &Runtime, lease: Lease) -> Result<()> {
+async fn release_if_detached(engine: &Engine, runtime: &Runtime, lease: Lease) -> Result<()> {
     let (runtime, Lease { container, network }) = (runtime.clone(), lease.clone());
-    let is_on_it = aside(move || match runtime.record(&container) {
-        Ok((record, _)) => Ok(endpoint(&record, &network).is_some()),
+    let is_on_it = run_blocking(move || match runtime.record(&container) {
+        Ok((record, _)) => Ok(find_swarm_endpoint(&record, &network).is_some()),
         Err(error) if error.is_not_found() => Ok(false),
         Err(error) => Err(error.into()),
     });
     if is_on_it.await? {
         return Ok(());
     }
-    let marker = lease.marker(engine);
-    aside(move || std::fs::write(&marker, "").map_err(Error::file("write", &marker))).await?;
-    engine.give_back(&[lease]).await
+    let marker = lease.marker_path(engine);
+    run_blocking(move || std::fs::write(&marker, "").map_err(Error::file("write", &marker))).await?;
+    engine.try_release_leases(&[lease]).await
 }
 
 /// The state of each lease, except those whose container is still being created.
-fn fates(markers: &Path, runtime: &Runtime, only: Option<&str>) -> BTreeMap<Lease, Fate> {
+fn scan_leases(markers: &Path, runtime: &Runtime, only: Option<&str>) -> BTreeMap<Lease, LeaseState> {
     let fate = |entry: std::fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
         let (container, network) = name.split_once('.').filter(|(id, _)| only.is_none_or(|only| only == *id))?;
         let lent = entry.metadata().and_then(|metadata| metadata.modified()).ok()?;
         let age = lent.elapsed().unwrap_or_default();
-        let is_begun = only.is_some() || age > PERIOD;
+        let is_begun = only.is_some() || age > SCAN_INTERVAL;
         let fate = match runtime.record(container) {
-            Ok((record, state)) => match endpoint(&record, network) {
+            Ok((record, state)) => match find_swarm_endpoint(&record, network) {
                 Some(endpoint) if is_begun || state.started_at.is_some() => {
                     let news = UpdateAttachmentRequest {
                         container_id: record.id.clone(),
@@ -226,19 +229,19 @@ fn fates(markers: &Path, runtime: &Runtime, only: Option<&str>) -> BTreeMap<Leas
                     };
                     let is_lent = |address: &Ipv4Addr| {
                         NetworkId::new(&endpoint.network)
-                            .and_then(|id| runtime.net().is_lent(&id, *address, short_id(container)))
+                            .and_then(|id| runtime.net().is_address_leased(&id, *address, short_id(container)))
                             .unwrap_or(true)
                     };
                     match endpoint.address.filter(|address| !is_lent(address)) {
-                        _ if !endpoint.overlay => Fate::Forgotten(news, None),
-                        Some(address) => Fate::Forgotten(news, Some(address)),
-                        None => Fate::There((news, lent)),
+                        _ if !endpoint.overlay => LeaseState::Forgotten(news, None),
+                        Some(address) => LeaseState::Forgotten(news, Some(address)),
+                        None => LeaseState::There((news, lent)),
                     }
                 }
-                None if age > PERIOD + ARRIVAL_PATIENCE => Fate::Gone,
+                None if age > SCAN_INTERVAL + NETWORK_READY_TIMEOUT => LeaseState::Gone,
                 _ => return None,
             },
-            Err(error) if error.is_not_found() && is_begun => Fate::Gone,
+            Err(error) if error.is_not_found() && is_begun => LeaseState::Gone,
             Err(_) => return None,
         };
         Some((Lease { container: container.to_owned(), network: network.to_owned() }, fate))
@@ -254,9 +257,9 @@ mod tests {
     fn what_the_swarm_has_answered_is_no_news_to_it() {
         let news = UpdateAttachmentRequest { container_name: "a".into(), ..UpdateAttachmentRequest::default() };
         let known = Attachment { container_name: "a".into(), ..Attachment::default() };
-        assert!(!is_news(&news, &known));
-        assert!(is_news(&news, &Attachment { container_name: "b".into(), ..known.clone() }));
-        assert!(is_news(&news, &Attachment { aliases: vec!["b".into()], ..known.clone() }));
-        assert!(is_news(&news, &Attachment { resting: true, ..known }));
+        assert!(!differs_from_attachment(&news, &known));
+        assert!(differs_from_attachment(&news, &Attachment { container_name: "b".into(), ..known.clone() }));
+        assert!(differs_from_attachment(&news, &Attachment { aliases: vec!["b".into()], ..known.clone() }));
+        assert!(differs_from_attachment(&news, &Attachment { resting: true, ..known }));
     }
 }

@@ -21,7 +21,7 @@ pub(crate) fn check_weight(weight: u16) -> Result<()> {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for an invalid weight.
-pub(crate) fn of_request(resources: &Resources) -> Result<Vec<BlockLimit>> {
+pub(crate) fn from_resources(resources: &Resources) -> Result<Vec<BlockLimit>> {
     let mut limits = Vec::new();
     for WeightDevice { path, weight } in resources.blkio_weight_device.iter().flatten().flatten() {
         check_weight(*weight)?;
@@ -35,7 +35,7 @@ pub(crate) fn of_request(resources: &Resources) -> Result<Vec<BlockLimit>> {
 }
 
 /// The kinds of limit that the request clears with an empty list.
-pub(crate) fn unlimited(resources: &Resources) -> Vec<BlockLimitKind> {
+pub(crate) fn cleared_limit_kinds(resources: &Resources) -> Vec<BlockLimitKind> {
     let weights = resources.blkio_weight_device.iter().flatten().any(Vec::is_empty);
     let rates = rates(resources).into_iter().filter(|(_, devices)| devices.iter().flatten().any(Vec::is_empty));
     weights.then_some(BlockLimitKind::Weight).into_iter().chain(rates.map(|(kind, _)| kind)).collect()
@@ -51,14 +51,15 @@ fn rates(resources: &Resources) -> [(BlockLimitKind, &Maybe<Vec<ThrottleDevice>>
 }
 
 /// As `inspect` shows them; what there is none of is left out.
-pub(crate) fn shown(limits: &[BlockLimit]) -> Resources {
+pub(crate) fn to_docker_resources(limits: &[BlockLimit]) -> Resources {
     let path = |limit: &BlockLimit| limit.device.to_string_lossy().into_owned();
     let of = |kind| limits.iter().filter(move |limit| limit.kind == kind);
     let weights = of(BlockLimitKind::Weight)
         .map(|limit| WeightDevice { path: path(limit), weight: u16::try_from(limit.value).unwrap_or(u16::MAX) });
-    let rates = |kind| given(of(kind).map(|limit| ThrottleDevice { path: path(limit), rate: limit.value }).collect());
+    let rates =
+        |kind| non_empty(of(kind).map(|limit| ThrottleDevice { path: path(limit), rate: limit.value }).collect());
     Resources {
-        blkio_weight_device: given(weights.collect()),
+        blkio_weight_device: non_empty(weights.collect()),
         blkio_device_read_bps: rates(BlockLimitKind::ReadBytes),
         blkio_device_write_bps: rates(BlockLimitKind::WriteBytes),
         blkio_device_read_iops: rates(BlockLimitKind::Reads),
@@ -67,7 +68,7 @@ pub(crate) fn shown(limits: &[BlockLimit]) -> Resources {
     }
 }
 
-fn given<T>(devices: Vec<T>) -> Maybe<Vec<T>> {
+fn non_empty<T>(devices: Vec<T>) -> Maybe<Vec<T>> {
     (!devices.is_empty()).then_some(Some(devices))
 }
 
@@ -85,9 +86,9 @@ mod tests {
             blkio_device_write_iops: Some(Some(vec![disk(7)])),
             ..Resources::default()
         };
-        assert_eq!(shown(&of_request(&asked).unwrap()), asked);
+        assert_eq!(to_docker_resources(&from_resources(&asked).unwrap()), asked);
         let light = Some(Some(vec![WeightDevice { path: "/dev/sda".to_owned(), weight: 5 }]));
-        assert!(of_request(&Resources { blkio_weight_device: light, ..Resources::default() }).is_err());
+        assert!(from_resources(&Resources { blkio_weight_device: light, ..Resources::default() }).is_err());
     }
 
     #[test]
@@ -97,6 +98,6 @@ mod tests {
                 "BlkioDeviceWriteIOps": []}"#,
         )
         .unwrap();
-        assert_eq!(unlimited(&asked), [BlockLimitKind::Weight, BlockLimitKind::Writes]);
+        assert_eq!(cleared_limit_kinds(&asked), [BlockLimitKind::Weight, BlockLimitKind::Writes]);
     }
 }

@@ -12,12 +12,12 @@ use skep_runtime::config::{
 use super::{limits, mounts, networks, ports, validate};
 use crate::ErrorKind;
 use crate::docker::create::{self as docker, CreateRequest, HealthConfig, HostConfig};
-use crate::docker::{Maybe, refuse, refuse_all};
+use crate::docker::{Maybe, reject_if_set, reject_unknown_fields};
 use crate::error::{Error, Result};
-use crate::mount::check_driver;
+use crate::mount::validate_volume_driver;
 
 /// The runtime configuration, and warnings for the client.
-pub(crate) struct Read {
+pub(crate) struct ParsedConfig {
     pub(crate) config: ContainerConfig,
     pub(crate) warnings: Vec<String>,
 }
@@ -26,15 +26,19 @@ pub(crate) struct Read {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
-pub(crate) fn read(net: &Net, name: Option<&str>, request: &CreateRequest) -> Result<Read> {
+pub(crate) fn parse_create_request(net: &Net, name: Option<&str>, request: &CreateRequest) -> Result<ParsedConfig> {
     let asked = &request.config;
     let host = request.host_config.clone().unwrap_or_default();
     // docker-py sends this field here as well as in `HostConfig`. Docker ignores it.
-    request.other.iter().filter(|(name, _)| *name != "Runtime").try_for_each(|(name, value)| refuse(name, value))?;
-    refuse_unknown(&host)?;
-    validate::request(request)?;
+    request
+        .other
+        .iter()
+        .filter(|(name, _)| *name != "Runtime")
+        .try_for_each(|(name, value)| reject_if_set(name, value))?;
+    reject_unsupported_fields(&host)?;
+    validate::validate_request(request)?;
     let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-    let (network, endpoints) = networks::of_request(request)?;
+    let (network, endpoints) = networks::from_create_request(request)?;
     let config = ContainerConfig {
         image: asked.image.clone(),
         name: name.map(|name| name.strip_prefix('/').unwrap_or(name).to_owned()),
@@ -53,21 +57,24 @@ pub(crate) fn read(net: &Net, name: Option<&str>, request: &CreateRequest) -> Re
         attach_stdout: asked.attach_stdout,
         attach_stderr: asked.attach_stderr,
         labels: asked.labels.clone().unwrap_or_default(),
-        mounts: mounts::of_request(request)?,
-        ports: host.port_bindings.as_ref().map_or_else(|| Ok(Vec::new()), |ports| ports::published(net, ports))?,
-        exposed_ports: asked.exposed_ports.as_ref().map_or_else(|| Ok(Vec::new()), ports::exposed)?,
+        mounts: mounts::from_create_request(request)?,
+        ports: host
+            .port_bindings
+            .as_ref()
+            .map_or_else(|| Ok(Vec::new()), |ports| ports::resolve_port_bindings(net, ports))?,
+        exposed_ports: asked.exposed_ports.as_ref().map_or_else(|| Ok(Vec::new()), ports::expand_exposed_ports)?,
         health: asked.healthcheck.as_ref().map(health_check),
         stop_signal: asked.stop_signal.clone().filter(|signal| !signal.is_empty()),
         stop_timeout: asked.stop_timeout,
         network,
         endpoints,
-        ..of_host(host)?
+        ..from_host_config(host)?
     };
-    Ok(without_ports_of_nothing(config))
+    Ok(discard_unpublishable_ports(config))
 }
 
 /// The part of the request that says how the container runs on this machine.
-fn of_host(host: HostConfig) -> Result<ContainerConfig> {
+fn from_host_config(host: HostConfig) -> Result<ContainerConfig> {
     let resources = &host.resources;
     let listed = |list: &Option<Option<Vec<String>>>| list.clone().flatten().unwrap_or_default();
     let restart = restart_policy(&host.restart_policy)?;
@@ -75,7 +82,7 @@ fn of_host(host: HostConfig) -> Result<ContainerConfig> {
         return Err(Error::bad_argument("can't create 'AutoRemove' container with restart policy"));
     }
     Ok(ContainerConfig {
-        limits: limits::of_request(resources)?,
+        limits: limits::from_create_request(resources)?,
         devices: resources.devices.iter().flatten().flatten().map(device).collect::<Result<_>>()?,
         device_requests: resources.device_requests.iter().flatten().flatten().map(device_request).collect(),
         device_rules: listed(&resources.device_cgroup_rules),
@@ -94,7 +101,7 @@ fn of_host(host: HostConfig) -> Result<ContainerConfig> {
         read_only_paths: system_paths("ReadonlyPaths", &host.readonly_paths)?,
         sysctls: host.sysctls.clone().unwrap_or_default(),
         extra_hosts: listed(&host.extra_hosts),
-        dns: listed(&host.dns).iter().map(|text| address(text)).collect::<Result<_>>()?,
+        dns: listed(&host.dns).iter().map(|text| parse_ip_address(text)).collect::<Result<_>>()?,
         dns_search: listed(&host.dns_search),
         dns_options: listed(&host.dns_options),
         log: log_config(&host.log_config),
@@ -114,26 +121,26 @@ fn of_host(host: HostConfig) -> Result<ContainerConfig> {
 }
 
 /// Ports cannot be published where there is no network of the container's own.
-fn without_ports_of_nothing(mut config: ContainerConfig) -> Read {
+fn discard_unpublishable_ports(mut config: ContainerConfig) -> ParsedConfig {
     let mut warnings = Vec::new();
     if config.network != NetworkMode::Endpoints && !config.ports.is_empty() {
         let mode = networks::mode_name(&config.network);
         warnings.push(format!("Published ports are discarded when using {mode} network mode"));
         config.ports.clear();
     }
-    Read { config, warnings }
+    ParsedConfig { config, warnings }
 }
 
 /// Refuses what skep does not do, where it is asked for. `ContainerIDFile` is the client's own affair, and
 /// `ArgsEscaped`, `OnBuild` and `Shell` of the configuration ask nothing of a container.
-fn refuse_unknown(host: &HostConfig) -> Result<()> {
-    refuse_all(&host.other)?;
-    refuse("Cgroup", &host.cgroup)?;
+fn reject_unsupported_fields(host: &HostConfig) -> Result<()> {
+    reject_unknown_fields(&host.other)?;
+    reject_if_set("Cgroup", &host.cgroup)?;
     let unless = |name: &str, value: &Option<String>, usual: &[&str]| {
-        refuse(name, &value.as_deref().filter(|value| !usual.contains(value)))
+        reject_if_set(name, &value.as_deref().filter(|value| !usual.contains(value)))
     };
     let not_supported = |reason: String| Error::new(ErrorKind::NotSupported, reason);
-    check_driver(host.volume_driver.as_deref().unwrap_or_default()).map_err(not_supported)?;
+    validate_volume_driver(host.volume_driver.as_deref().unwrap_or_default()).map_err(not_supported)?;
     unless("Isolation", &host.isolation, &["default"])?;
     unless("Runtime", &host.runtime, &["libcontainer", "runc", "io.containerd.runc.v2"])?;
     Ok(())
@@ -214,7 +221,7 @@ fn ulimit(limit: &docker::Ulimit) -> Ulimit {
     Ulimit { name: limit.name.clone(), soft: number(limit.soft), hard: number(limit.hard) }
 }
 
-fn address(text: &str) -> Result<std::net::IpAddr> {
+fn parse_ip_address(text: &str) -> Result<std::net::IpAddr> {
     text.trim().parse().map_err(|_| Error::bad_argument(format!("{text} is not an ip address")))
 }
 
@@ -259,8 +266,8 @@ mod tests {
 
     fn read(host: &str) -> Result<ContainerConfig> {
         let host: HostConfig = serde_json::from_str(host).unwrap();
-        refuse_unknown(&host)?;
-        of_host(host)
+        reject_unsupported_fields(&host)?;
+        from_host_config(host)
     }
 
     #[test]

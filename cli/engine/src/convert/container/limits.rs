@@ -6,7 +6,7 @@ use skep_runtime::config::{CgroupLimits, Limits};
 
 use super::block;
 use crate::docker::create::Resources;
-use crate::docker::refuse;
+use crate::docker::reject_if_set;
 use crate::error::{Error, Result};
 
 /// The limits of a new container. Zero always means no limit.
@@ -14,12 +14,12 @@ use crate::error::{Error, Result};
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for what cannot be, [`crate::ErrorKind::NotSupported`] for limits that skep does
 /// not have.
-pub(crate) fn of_request(resources: &Resources) -> Result<Limits> {
-    refuse_unknown(resources)?;
-    check(resources)?;
+pub(crate) fn from_create_request(resources: &Resources) -> Result<Limits> {
+    reject_unsupported_limits(resources)?;
+    validate_limits(resources)?;
     limits::check_cpus(resources.nano_cpus, processor_count())?;
-    let mut asked = given(resources);
-    asked.cgroup.block_devices = block::of_request(resources)?;
+    let mut asked = to_limits(resources);
+    asked.cgroup.block_devices = block::from_resources(resources)?;
     asked.cgroup.memory_swappiness = swappiness(resources);
     if asked.nano_cpus.is_some() && (asked.cgroup.cpu_quota.is_some() || asked.cgroup.cpu_period.is_some()) {
         return Err(Error::bad_argument("Conflicting options: Nano CPUs and CPU Period cannot both be set."));
@@ -31,17 +31,17 @@ pub(crate) fn of_request(resources: &Resources) -> Result<Limits> {
 /// The limits that a container is to have from now on; those that are missing stay as they are.
 ///
 /// # Errors
-/// As [`of_request`].
-pub(crate) fn of_update(resources: &Resources) -> Result<Limits> {
-    refuse_unknown(resources)?;
-    refuse("DeviceRequests", &resources.device_requests)?;
-    refuse("MemorySwappiness", &swappiness(resources))?;
-    refuse("OomKillDisable", &resources.oom_kill_disable)?;
-    check(resources)?;
+/// As [`from_create_request`].
+pub(crate) fn from_update_request(resources: &Resources) -> Result<Limits> {
+    reject_unsupported_limits(resources)?;
+    reject_if_set("DeviceRequests", &resources.device_requests)?;
+    reject_if_set("MemorySwappiness", &swappiness(resources))?;
+    reject_if_set("OomKillDisable", &resources.oom_kill_disable)?;
+    validate_limits(resources)?;
     // A PID limit of zero removes the limit.
-    let mut limits = given(resources);
+    let mut limits = to_limits(resources);
     limits.cgroup.pids = resources.pids_limit.flatten().map(|limit| if limit > 0 { limit } else { -1 });
-    limits.cgroup.block_devices = block::of_request(resources)?;
+    limits.cgroup.block_devices = block::from_resources(resources)?;
     Ok(limits)
 }
 
@@ -50,7 +50,7 @@ fn swappiness(resources: &Resources) -> Option<i64> {
     resources.memory_swappiness.flatten().filter(|value| *value != -1)
 }
 
-fn given(resources: &Resources) -> Limits {
+fn to_limits(resources: &Resources) -> Limits {
     let nonzero = |value: Option<i64>| value.filter(|value| *value != 0);
     let positive = |value: Option<i64>| value.and_then(|value| u64::try_from(value).ok()).filter(|value| *value != 0);
     let text = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
@@ -74,15 +74,15 @@ fn given(resources: &Resources) -> Limits {
 }
 
 /// Rejects unsupported limits that are set. `KernelMemory` is ignored, as in Docker, since the kernel has dropped it.
-fn refuse_unknown(resources: &Resources) -> Result<()> {
-    refuse("KernelMemoryTCP", &resources.kernel_memory_tcp)?;
-    refuse("CpuCount", &resources.cpu_count)?;
-    refuse("CpuPercent", &resources.cpu_percent)?;
-    refuse("IOMaximumIOps", &resources.io_maximum_iops)?;
-    refuse("IOMaximumBandwidth", &resources.io_maximum_bandwidth)
+fn reject_unsupported_limits(resources: &Resources) -> Result<()> {
+    reject_if_set("KernelMemoryTCP", &resources.kernel_memory_tcp)?;
+    reject_if_set("CpuCount", &resources.cpu_count)?;
+    reject_if_set("CpuPercent", &resources.cpu_percent)?;
+    reject_if_set("IOMaximumIOps", &resources.io_maximum_iops)?;
+    reject_if_set("IOMaximumBandwidth", &resources.io_maximum_bandwidth)
 }
 
-fn check(resources: &Resources) -> Result<()> {
+fn validate_limits(resources: &Resources) -> Result<()> {
     let (period, runtime) = (resources.cpu_realtime_period, resources.cpu_realtime_runtime.unwrap_or(0));
     if period.is_some_and(|period| period != 0 && runtime > period) {
         return Err(Error::bad_argument("cpu real-time runtime cannot be higher than cpu real-time period"));
@@ -106,36 +106,36 @@ mod tests {
     #[test]
     fn nought_is_none_but_of_processes_that_are_changed() {
         let asked = Resources { memory: Some(0), pids_limit: Some(Some(0)), ..Resources::default() };
-        assert_eq!(of_request(&asked).unwrap(), Limits::default());
+        assert_eq!(from_create_request(&asked).unwrap(), Limits::default());
         let unlimited = CgroupLimits { pids: Some(-1), ..CgroupLimits::default() };
-        assert_eq!(of_update(&asked).unwrap(), Limits { nano_cpus: None, cgroup: unlimited });
+        assert_eq!(from_update_request(&asked).unwrap(), Limits { nano_cpus: None, cgroup: unlimited });
     }
 
     #[test]
     fn what_skep_does_not_have_is_refused_by_name() {
         let asked = Resources { kernel_memory_tcp: Some(1), ..Resources::default() };
-        assert_eq!(of_request(&asked).unwrap_err().to_string(), "KernelMemoryTCP is not supported: 1");
+        assert_eq!(from_create_request(&asked).unwrap_err().to_string(), "KernelMemoryTCP is not supported: 1");
         let asked = Resources { kernel_memory: Some(1), ..Resources::default() };
-        assert_eq!(of_request(&asked).unwrap(), Limits::default());
+        assert_eq!(from_create_request(&asked).unwrap(), Limits::default());
     }
 
     #[test]
     fn an_update_has_limits_of_devices_and_refuses_what_it_cannot_change() {
         let disk = ThrottleDevice { path: "/dev/sda".to_owned(), rate: 0 };
         let asked = Resources { blkio_device_read_bps: Some(Some(vec![disk])), ..Resources::default() };
-        let changed = of_update(&asked).unwrap().cgroup.block_devices;
+        let changed = from_update_request(&asked).unwrap().cgroup.block_devices;
         assert_eq!(changed, [BlockLimit { device: "/dev/sda".into(), kind: BlockLimitKind::ReadBytes, value: 0 }]);
         let asked = Resources { oom_kill_disable: Some(Some(true)), ..Resources::default() };
-        assert_eq!(of_update(&asked).unwrap_err().to_string(), "OomKillDisable is not supported: true");
+        assert_eq!(from_update_request(&asked).unwrap_err().to_string(), "OomKillDisable is not supported: true");
     }
 
     #[test]
     fn values_outside_of_their_range_are_refused() {
         let swappiness =
-            |value| of_request(&Resources { memory_swappiness: Some(Some(value)), ..Resources::default() });
+            |value| from_create_request(&Resources { memory_swappiness: Some(Some(value)), ..Resources::default() });
         assert_eq!(swappiness(-1).unwrap(), Limits::default());
         assert_eq!(swappiness(0).unwrap().cgroup.memory_swappiness, Some(0));
         assert!(swappiness(101).unwrap_err().to_string().contains("range is 0-100"));
-        assert!(of_request(&Resources { blkio_weight: Some(5), ..Resources::default() }).is_err());
+        assert!(from_create_request(&Resources { blkio_weight: Some(5), ..Resources::default() }).is_err());
     }
 }

@@ -11,7 +11,7 @@ pub(crate) mod validate;
 use crate::docker::{Empty, Named};
 
 /// The keys of one of Go's sets.
-pub(crate) fn set<'a>(items: impl IntoIterator<Item = &'a String>) -> Named<Empty> {
+pub(crate) fn to_go_set<'a>(items: impl IntoIterator<Item = &'a String>) -> Named<Empty> {
     items.into_iter().map(|item| (item.clone(), Empty {})).collect()
 }
 

@@ -9,7 +9,7 @@ use skep_runtime::config::{MountPoint, MountSpec as RuntimeMount};
 use crate::convert::container::or_null;
 use crate::docker::create::{CreateRequest, HostConfig};
 use crate::docker::mount::Mount;
-use crate::docker::{Named, refuse, refuse_all};
+use crate::docker::{Named, reject_if_set, reject_unknown_fields};
 use crate::error::{Error, Result};
 use crate::mount::{self, Kind, MountSpec, PROPAGATIONS};
 
@@ -17,11 +17,11 @@ use crate::mount::{self, Kind, MountSpec, PROPAGATIONS};
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
-pub(crate) fn of_request(request: &CreateRequest) -> Result<Vec<RuntimeMount>> {
+pub(crate) fn from_create_request(request: &CreateRequest) -> Result<Vec<RuntimeMount>> {
     let mut specs = Vec::new();
     if let Some(host) = &request.host_config {
         for text in host.binds.iter().flatten().flatten() {
-            specs.push(bind(text).map_err(Error::bad_argument)?);
+            specs.push(parse_bind(text).map_err(Error::bad_argument)?);
         }
         for asked in host.mounts.iter().flatten() {
             specs.push(from_docker(asked)?);
@@ -46,7 +46,7 @@ pub(crate) fn of_request(request: &CreateRequest) -> Result<Vec<RuntimeMount>> {
 
 /// An existing container's mounts for `inspect`. Each appears in exactly one field, so that the response can be used to
 /// create another container. Anonymous volumes are in `Volumes`.
-pub(crate) fn shown(mounts: &[RuntimeMount]) -> HostConfig {
+pub(crate) fn to_host_config(mounts: &[RuntimeMount]) -> HostConfig {
     let (mut binds, mut others, mut tmpfs) = (Vec::new(), Vec::new(), Named::default());
     for mut spec in mounts.iter().map(mount::from_runtime) {
         if spec.kind == Kind::Tmpfs {
@@ -72,7 +72,7 @@ pub(crate) fn shown(mounts: &[RuntimeMount]) -> HostConfig {
 }
 
 /// A task container's mounts for `inspect`. Services have only `Mounts`, so clients look there.
-pub(crate) fn shown_of_task(mounts: &[RuntimeMount]) -> HostConfig {
+pub(crate) fn to_task_host_config(mounts: &[RuntimeMount]) -> HostConfig {
     let one = |given: &RuntimeMount| {
         let spec = mount::from_runtime(given);
         let option = |name: &str| spec.tmpfs_options.split(',').find_map(|option| option.strip_prefix(name));
@@ -80,11 +80,11 @@ pub(crate) fn shown_of_task(mounts: &[RuntimeMount]) -> HostConfig {
         let tmpfs_mode = option("mode=").and_then(|mode| u32::from_str_radix(mode, 8).ok());
         to_docker(&MountSpec { tmpfs_size, tmpfs_mode, ..spec })
     };
-    HostConfig { mounts: (!mounts.is_empty()).then(|| mounts.iter().map(one).collect()), ..shown(&[]) }
+    HostConfig { mounts: (!mounts.is_empty()).then(|| mounts.iter().map(one).collect()), ..to_host_config(&[]) }
 }
 
 /// The targets for `Volumes`: anonymous volumes that `host` does not list in `Mounts`.
-pub(crate) fn shown_as_volumes(points: &[MountPoint], host: &HostConfig) -> Vec<String> {
+pub(crate) fn anonymous_volume_targets(points: &[MountPoint], host: &HostConfig) -> Vec<String> {
     let is_shown = |target: &str| host.mounts.iter().flatten().any(|it| mount_point::same_place(&it.target, target));
     let left = points.iter().filter(|point| point.anonymous && !is_shown(&point.target));
     left.map(|point| point.target.clone()).collect()
@@ -98,7 +98,7 @@ pub fn as_bind(spec: &MountSpec) -> Option<String> {
     let options = options.into_iter().filter(|option| !option.is_empty()).collect::<Vec<_>>().join(",");
     let parts = [spec.source.as_str(), &spec.target, &options].into_iter().filter(|part| !part.is_empty());
     let text = parts.collect::<Vec<_>>().join(":");
-    (bind(&text).as_ref() == Ok(spec)).then_some(text)
+    (parse_bind(&text).as_ref() == Ok(spec)).then_some(text)
 }
 
 /// A mount as a request carries it.
@@ -114,22 +114,22 @@ pub fn to_docker(spec: &MountSpec) -> Mount {
     match spec.kind {
         Kind::Bind => {
             let options = BindOptions {
-                propagation: filled(&spec.propagation),
+                propagation: non_default(&spec.propagation),
                 non_recursive: spec.not_recursive.then_some(true),
                 read_only_non_recursive: spec.writable_below.then_some(true),
                 read_only_force_recursive: spec.read_only_below.then_some(true),
                 create_mountpoint: spec.create_source.then_some(true),
                 ..BindOptions::default()
             };
-            mount.bind_options = filled(&options);
+            mount.bind_options = non_default(&options);
         }
         Kind::Volume => {
-            let driver = Driver { name: filled(&spec.volume_driver), options: filled(&spec.volume_options) };
-            mount.volume_options = filled(&VolumeOptions {
+            let driver = Driver { name: non_default(&spec.volume_driver), options: non_default(&spec.volume_options) };
+            mount.volume_options = non_default(&VolumeOptions {
                 no_copy: spec.no_copy.then_some(true),
-                labels: filled(&spec.volume_labels),
-                driver_config: filled(&driver),
-                subpath: filled(&spec.volume_subpath),
+                labels: non_default(&spec.volume_labels),
+                driver_config: non_default(&driver),
+                subpath: non_default(&spec.volume_subpath),
                 ..VolumeOptions::default()
             });
         }
@@ -146,7 +146,7 @@ pub fn to_docker(spec: &MountSpec) -> Mount {
 }
 
 /// `None` for the default, which Docker's client does not send.
-fn filled<T: Clone + Default + PartialEq>(value: &T) -> Option<T> {
+fn non_default<T: Clone + Default + PartialEq>(value: &T) -> Option<T> {
     (*value != T::default()).then(|| value.clone())
 }
 
@@ -156,13 +156,13 @@ fn filled<T: Clone + Default + PartialEq>(value: &T) -> Option<T> {
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
 pub(crate) fn from_docker(asked: &Mount) -> Result<MountSpec> {
     let kind: Kind = asked.kind.parse().map_err(Error::bad_argument)?;
-    refuse_all(&asked.other)?;
+    reject_unknown_fields(&asked.other)?;
     let bind = asked.bind_options.clone().unwrap_or_default();
     let volume = asked.volume_options.clone().unwrap_or_default();
     let image = asked.image_options.clone().unwrap_or_default();
     let memory = asked.tmpfs_options.clone().unwrap_or_default();
     for other in [&bind.other, &volume.other, &image.other, &memory.other] {
-        refuse_all(other)?;
+        reject_unknown_fields(other)?;
     }
     for (options, other) in [
         ("BindOptions", Kind::Bind),
@@ -171,10 +171,10 @@ pub(crate) fn from_docker(asked: &Mount) -> Result<MountSpec> {
         ("TmpfsOptions", Kind::Tmpfs),
     ] {
         let asks = match other {
-            Kind::Bind => refuse(options, &asked.bind_options),
-            Kind::Volume => refuse(options, &asked.volume_options),
-            Kind::Image => refuse(options, &asked.image_options),
-            Kind::Tmpfs => refuse(options, &asked.tmpfs_options),
+            Kind::Bind => reject_if_set(options, &asked.bind_options),
+            Kind::Volume => reject_if_set(options, &asked.volume_options),
+            Kind::Image => reject_if_set(options, &asked.image_options),
+            Kind::Tmpfs => reject_if_set(options, &asked.tmpfs_options),
         };
         if other != kind && asks.is_err() {
             let words =
@@ -218,15 +218,21 @@ fn tmpfs_options(options: &[Vec<String>]) -> Result<String> {
 ///
 /// # Errors
 /// Docker's error message.
-pub fn bind(text: &str) -> Result<MountSpec, String> {
-    bind_from(text, str::to_owned)
+pub fn parse_bind(text: &str) -> Result<MountSpec, String> {
+    parse_bind_with(text, str::to_owned)
 }
 
-/// As [`bind`], with `host_path` making a client's relative host path absolute.
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `parse_bind`")]
+pub fn bind(text: &str) -> Result<MountSpec, String> {
+    parse_bind(text)
+}
+
+/// As [`parse_bind`], with `host_path` making a client's relative host path absolute.
 ///
 /// # Errors
 /// Docker's error message.
-pub fn bind_from(text: &str, host_path: impl Fn(&str) -> String) -> Result<MountSpec, String> {
+pub fn parse_bind_with(text: &str, host_path: impl Fn(&str) -> String) -> Result<MountSpec, String> {
     let parts: Vec<&str> = text.split(':').collect();
     if parts.iter().any(|part| part.is_empty()) {
         return Err(format!("invalid spec: {text}: empty section between colons"));
@@ -280,6 +286,12 @@ pub fn bind_from(text: &str, host_path: impl Fn(&str) -> String) -> Result<Mount
     Ok(spec)
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `parse_bind_with`")]
+pub fn bind_from(text: &str, host_path: impl Fn(&str) -> String) -> Result<MountSpec, String> {
+    parse_bind_with(text, host_path)
+}
+
 fn is_option(text: &str) -> bool {
     matches!(text, "ro" | "rw" | "z" | "Z" | "nocopy") || PROPAGATIONS.contains(&text)
 }
@@ -290,7 +302,7 @@ mod tests {
     use super::*;
 
     fn read(body: &str) -> Result<Vec<RuntimeMount>> {
-        of_request(&serde_json::from_str(body).unwrap())
+        from_create_request(&serde_json::from_str(body).unwrap())
     }
 
     #[test]
@@ -308,13 +320,13 @@ mod tests {
 
     #[test]
     fn reads_binds() {
-        let mount = bind("/host:/container:ro,rslave").unwrap();
+        let mount = parse_bind("/host:/container:ro,rslave").unwrap();
         assert_eq!((mount.kind, mount.read_only), (Kind::Bind, true));
         assert!(mount.create_source);
-        let mount = bind("data:/var/lib:nocopy").unwrap();
+        let mount = parse_bind("data:/var/lib:nocopy").unwrap();
         assert_eq!((mount.kind, mount.no_copy), (Kind::Volume, true));
-        assert_eq!(bind("/anonymous").unwrap().source, "");
-        assert_eq!(bind("/anonymous:ro").unwrap().target, "/anonymous");
+        assert_eq!(parse_bind("/anonymous").unwrap().source, "");
+        assert_eq!(parse_bind("/anonymous:ro").unwrap().target, "/anonymous");
         for (text, words) in [
             (":::", "invalid spec: :::: empty section between colons"),
             ("a:b", "mount path must be absolute"),
@@ -323,7 +335,7 @@ mod tests {
             ("/a:/b:ro:x", "invalid volume specification: '/a:/b:ro:x'"),
             ("/a:/", "destination can't be '/'"),
         ] {
-            let error = bind(text).unwrap_err();
+            let error = parse_bind(text).unwrap_err();
             assert!(error.contains(words), "{text}: {error}");
         }
     }
@@ -347,17 +359,17 @@ mod tests {
                 {"Type":"volume","Source":"sub","Target":"/s","VolumeOptions":{"Subpath":"a"}}],
             "Tmpfs":{"/t":"size=1m,ro","/u":""}}}"#;
         let asked: CreateRequest = serde_json::from_str(body).unwrap();
-        let mounts = of_request(&asked).unwrap();
-        let host = shown(&mounts);
+        let mounts = from_create_request(&asked).unwrap();
+        let host = to_host_config(&mounts);
         let before = asked.host_config.clone().unwrap();
         assert_eq!((&host.binds, &host.tmpfs), (&before.binds, &before.tmpfs));
         assert_eq!(host.mounts.as_ref().map(Vec::len), Some(3));
-        assert_eq!(of_request(&CreateRequest { host_config: Some(host), ..asked }).unwrap(), mounts);
+        assert_eq!(from_create_request(&CreateRequest { host_config: Some(host), ..asked }).unwrap(), mounts);
         // `-v /a` is among the volumes, and what is only read in memory needs an option.
         let mut given =
             read(r#"{"Volumes":{"/a":{}},"HostConfig":{"Mounts":[{"Type":"tmpfs","Target":"/t"}]}}"#).unwrap();
         given.iter_mut().for_each(|mount| mount.read_only = mount.target == "/t");
-        let host = shown(&given);
+        let host = to_host_config(&given);
         assert_eq!((host.binds, host.mounts), (Some(None), None));
         assert_eq!(host.tmpfs.unwrap().get("/t").unwrap(), "ro");
     }
@@ -369,7 +381,7 @@ mod tests {
             unreachable!("a directory of the host")
         };
         *writable_below = true;
-        let host = shown(&mounts);
+        let host = to_host_config(&mounts);
         assert_eq!((host.binds, host.mounts), (Some(Some(vec!["/h:/x:ro".to_owned()])), None));
     }
 
@@ -392,7 +404,7 @@ mod tests {
             ..MountSpec::default()
         };
         assert_eq!(from_docker(&to_docker(&spec)).unwrap(), spec);
-        let bind = bind("/h:/x:rslave").unwrap();
+        let bind = parse_bind("/h:/x:rslave").unwrap();
         assert_eq!(from_docker(&to_docker(&bind)).unwrap(), bind);
         for writable_below in [true, false] {
             let spec = MountSpec { read_only: true, writable_below, read_only_below: !writable_below, ..bind.clone() };
@@ -415,15 +427,18 @@ mod tests {
         let body = r#"{"HostConfig":{"Mounts":[{"Type":"volume","Source":"data","Target":"/d"},{"Type":"volume","Target":"/a"},
             {"Type":"tmpfs","Target":"/t","TmpfsOptions":{"SizeBytes":4096,"Mode":448}}]}}"#;
         let mounts = read(body).unwrap();
-        let host = shown_of_task(&mounts);
+        let host = to_task_host_config(&mounts);
         let points = ["/a", "/of-the-image"].map(|target| MountPoint {
             kind: mounts[1].kind.clone(),
             target: target.to_owned(),
             read_only: false,
             anonymous: true,
         });
-        assert_eq!(shown_as_volumes(&points, &host), ["/of-the-image"]);
+        assert_eq!(anonymous_volume_targets(&points, &host), ["/of-the-image"]);
         assert_eq!(host.mounts.as_ref().map(Vec::len), Some(3));
-        assert_eq!(of_request(&CreateRequest { host_config: Some(host), ..CreateRequest::default() }).unwrap(), mounts);
+        assert_eq!(
+            from_create_request(&CreateRequest { host_config: Some(host), ..CreateRequest::default() }).unwrap(),
+            mounts
+        );
     }
 }

@@ -6,11 +6,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use skep_runtime::config::{EndpointConfig, Link, NetworkMode};
 
 use crate::docker::create::{CreateRequest, EndpointSettings};
-use crate::docker::{Named, refuse_all};
+use crate::docker::{Named, reject_unknown_fields};
 use crate::error::{Error, Result};
 
 /// The network that is docker's default.
-const DEFAULT: &str = "bridge";
+const DEFAULT_BRIDGE: &str = "bridge";
 /// What the container's interface on a network is called.
 pub(crate) const INTERFACE_OPTION: &str = "com.docker.network.endpoint.ifname";
 /// Kernel parameters of that interface, with commas between them.
@@ -20,7 +20,7 @@ const SYSCTLS_OPTION: &str = "com.docker.network.endpoint.sysctls";
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
-pub(crate) fn of_request(request: &CreateRequest) -> Result<(NetworkMode, Vec<EndpointConfig>)> {
+pub(crate) fn from_create_request(request: &CreateRequest) -> Result<(NetworkMode, Vec<EndpointConfig>)> {
     let mode = request.host_config.as_ref().map_or("", |host| host.network_mode.as_str());
     let none = Named::default();
     let asked = request.networking_config.as_ref().and_then(|config| config.endpoints_config.as_ref()).unwrap_or(&none);
@@ -28,9 +28,9 @@ pub(crate) fn of_request(request: &CreateRequest) -> Result<(NetworkMode, Vec<En
         return Ok((NetworkMode::None, Vec::new()));
     }
     let links = request.host_config.as_ref().and_then(|host| host.links.clone().flatten()).unwrap_or_default();
-    let links = links.iter().map(|text| link(text)).collect::<Result<Vec<Link>>>()?;
-    if let Some(alone) = alone(mode) {
-        refuse_links(&alone, &links)?;
+    let links = links.iter().map(|text| parse_link(text)).collect::<Result<Vec<Link>>>()?;
+    if let Some(alone) = exclusive_network_mode(mode) {
+        reject_links(&alone, &links)?;
         // Docker ignores the endpoints of a container that shares another's network.
         if !matches!(alone, NetworkMode::Container(_)) && asked.names().any(|name| name != mode) {
             return Err(Error::bad_argument(
@@ -38,7 +38,7 @@ pub(crate) fn of_request(request: &CreateRequest) -> Result<(NetworkMode, Vec<En
             ));
         }
         if asked.iter().any(|(_, settings)| settings.aliases.as_ref().is_some_and(|aliases| !aliases.is_empty())) {
-            return Err(aliases_refused());
+            return Err(aliases_unsupported_error());
         }
         return Ok((alone, Vec::new()));
     }
@@ -47,24 +47,24 @@ pub(crate) fn of_request(request: &CreateRequest) -> Result<(NetworkMode, Vec<En
         return Ok((NetworkMode::None, Vec::new()));
     }
     let mut endpoints = Vec::new();
-    let is_default = matches!(mode, "" | "default" | DEFAULT);
+    let is_default = matches!(mode, "" | "default" | DEFAULT_BRIDGE);
     // As in Docker, the mode only names the network if no endpoints are listed.
     if asked.is_empty() && !is_default {
-        endpoints.push(endpoint(mode, &EndpointSettings::default())?);
+        endpoints.push(to_endpoint_config(mode, &EndpointSettings::default())?);
     }
     for (name, settings) in asked.iter() {
-        if alone(name).is_some() {
+        if exclusive_network_mode(name).is_some() {
             return Err(Error::bad_argument(
                 "conflicting options: cannot attach both user-defined and non-user-defined network-modes",
             ));
         }
-        endpoints.push(endpoint(name, settings)?);
+        endpoints.push(to_endpoint_config(name, settings)?);
     }
     // The one that is the mode has eth0.
     endpoints.sort_by_key(|endpoint| endpoint.network != mode);
     let mac = request.config.mac_address.as_ref().filter(|mac| !mac.is_empty());
     if endpoints.is_empty() && (mac.is_some() || !links.is_empty()) {
-        endpoints.push(EndpointConfig { network: DEFAULT.to_owned(), ..EndpointConfig::default() });
+        endpoints.push(EndpointConfig { network: DEFAULT_BRIDGE.to_owned(), ..EndpointConfig::default() });
     }
     if let Some(first) = endpoints.first_mut() {
         first.mac = first.mac.take().or(mac.cloned());
@@ -75,7 +75,7 @@ pub(crate) fn of_request(request: &CreateRequest) -> Result<(NetworkMode, Vec<En
 }
 
 /// The mode, if it is one that excludes attaching to networks.
-fn alone(mode: &str) -> Option<NetworkMode> {
+fn exclusive_network_mode(mode: &str) -> Option<NetworkMode> {
     match mode {
         "host" => Some(NetworkMode::Host),
         "none" => Some(NetworkMode::None),
@@ -84,7 +84,7 @@ fn alone(mode: &str) -> Option<NetworkMode> {
 }
 
 /// `CONTAINER[:ALIAS]`, or `/CONTAINER:/OWN/ALIAS` as `inspect` shows it.
-fn link(text: &str) -> Result<Link> {
+fn parse_link(text: &str) -> Result<Link> {
     let malformed = || Error::bad_argument(format!("bad format for links: {text}"));
     let (container, alias) = match text.split(':').collect::<Vec<_>>().as_slice() {
         [name] if !name.is_empty() => (*name, *name),
@@ -95,7 +95,7 @@ fn link(text: &str) -> Result<Link> {
     Ok(Link { container: container.trim_start_matches('/').to_owned(), alias: alias.to_owned() })
 }
 
-fn refuse_links(mode: &NetworkMode, links: &[Link]) -> Result<()> {
+fn reject_links(mode: &NetworkMode, links: &[Link]) -> Result<()> {
     let name = match mode {
         NetworkMode::Host => "host type networking",
         NetworkMode::Container(_) => "container type network",
@@ -109,7 +109,7 @@ fn refuse_links(mode: &NetworkMode, links: &[Link]) -> Result<()> {
     }
 }
 
-fn aliases_refused() -> Error {
+fn aliases_unsupported_error() -> Error {
     Error::bad_argument("network-scoped alias is supported only for containers in user defined networks")
 }
 
@@ -117,18 +117,18 @@ fn aliases_refused() -> Error {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
-pub(crate) fn endpoint(name: &str, settings: &EndpointSettings) -> Result<EndpointConfig> {
-    let network = if matches!(name, "" | "default") { DEFAULT } else { name };
-    refuse_all(&settings.other)?;
+pub(crate) fn to_endpoint_config(name: &str, settings: &EndpointSettings) -> Result<EndpointConfig> {
+    let network = if matches!(name, "" | "default") { DEFAULT_BRIDGE } else { name };
+    reject_unknown_fields(&settings.other)?;
     let (interface, sysctls) = interface_options(settings.driver_opts.clone().unwrap_or_default())?;
     let addresses = settings.ipam_config.clone().unwrap_or_default();
     let aliases = settings.aliases.clone().unwrap_or_default();
-    if network == DEFAULT && !aliases.is_empty() {
-        return Err(aliases_refused());
+    if network == DEFAULT_BRIDGE && !aliases.is_empty() {
+        return Err(aliases_unsupported_error());
     }
     let given = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
     let (ipv4, ipv6) = (given(&addresses.ipv4_address), given(&addresses.ipv6_address));
-    if network == DEFAULT && (ipv4.is_some() || ipv6.is_some()) {
+    if network == DEFAULT_BRIDGE && (ipv4.is_some() || ipv6.is_some()) {
         return Err(Error::bad_argument(
             "invalid config for network bridge: user specified IP address is supported on user defined networks only",
         ));
@@ -138,13 +138,18 @@ pub(crate) fn endpoint(name: &str, settings: &EndpointSettings) -> Result<Endpoi
         network: network.to_owned(),
         address: ipv4.map(|text| text.parse().map_err(|_| invalid("IPv4", &text))).transpose()?,
         ipv6_address: ipv6.map(|text| text.parse().map_err(|_| invalid("IPv6", &text))).transpose()?,
-        link_local: addresses.link_local_ips.iter().flatten().map(|text| link_local(text)).collect::<Result<_>>()?,
+        link_local: addresses
+            .link_local_ips
+            .iter()
+            .flatten()
+            .map(|text| parse_link_local(text))
+            .collect::<Result<_>>()?,
         interface,
         sysctls,
         mac: Some(settings.mac_address.clone()).filter(|mac| !mac.is_empty() && !is_generated_mac(settings)),
         driver_options: settings.driver_opts.clone().unwrap_or_default(),
         aliases,
-        links: settings.links.iter().flatten().map(|text| link(text)).collect::<Result<_>>()?,
+        links: settings.links.iter().flatten().map(|text| parse_link(text)).collect::<Result<_>>()?,
         gateway_priority: settings.gw_priority.unwrap_or(0),
         ..EndpointConfig::default()
     })
@@ -172,7 +177,7 @@ pub(crate) fn interface_options(
 }
 
 /// Any other address could be another container's.
-fn link_local(text: &str) -> Result<IpAddr> {
+fn parse_link_local(text: &str) -> Result<IpAddr> {
     match text.parse() {
         Ok(IpAddr::V4(address)) if address.is_link_local() => Ok(address.into()),
         Ok(IpAddr::V6(address)) if address.is_unicast_link_local() => Ok(address.into()),
@@ -214,7 +219,7 @@ pub(crate) fn mode_name(mode: &NetworkMode) -> &'static str {
         NetworkMode::Host => "host",
         NetworkMode::None => "none",
         NetworkMode::Container(_) => "container",
-        NetworkMode::Endpoints => DEFAULT,
+        NetworkMode::Endpoints => DEFAULT_BRIDGE,
     }
 }
 
@@ -227,7 +232,7 @@ mod tests {
         let body = format!(
             r#"{{"HostConfig":{{"NetworkMode":"{mode}"}},"NetworkingConfig":{{"EndpointsConfig":{endpoints}}}}}"#
         );
-        let (mode, endpoints) = of_request(&serde_json::from_str(&body).unwrap())?;
+        let (mode, endpoints) = from_create_request(&serde_json::from_str(&body).unwrap())?;
         Ok((mode, endpoints.into_iter().map(|endpoint| endpoint.network).collect()))
     }
 
@@ -249,7 +254,7 @@ mod tests {
             let links = r#"["db","/redis:/web/cache"]"#;
             let body =
                 format!(r#"{{"HostConfig":{{"NetworkMode":"{mode}","Links":{links}}},"NetworkingConfig":{networks}}}"#);
-            of_request(&serde_json::from_str(&body).unwrap())
+            from_create_request(&serde_json::from_str(&body).unwrap())
         };
         let link = |container: &str, alias: &str| Link { container: container.to_owned(), alias: alias.to_owned() };
         for (mode, network) in [("default", "bridge"), ("app", "app")] {
@@ -271,7 +276,7 @@ mod tests {
             }
         }"#;
         let settings: EndpointSettings = serde_json::from_str(settings).unwrap();
-        let read = endpoint("app", &settings).unwrap();
+        let read = to_endpoint_config("app", &settings).unwrap();
         assert_eq!((read.interface.as_deref(), read.link_local.len()), (Some("lan0"), 2));
         assert_eq!(read.sysctls["net.ipv4.conf.IFNAME.forwarding"], "1");
         assert_eq!(driver_options(&read), settings.driver_opts);

@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
-pub(crate) fn exposed(asked: &Named<Empty>) -> Result<Vec<String>> {
+pub(crate) fn expand_exposed_ports(asked: &Named<Empty>) -> Result<Vec<String>> {
     let mut ports = Vec::new();
     for text in asked.names() {
         let (first, last, protocol) = parse_exposed(text)
@@ -27,7 +27,7 @@ pub(crate) fn exposed(asked: &Named<Empty>) -> Result<Vec<String>> {
 
 /// A port to be published.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Wanted {
+struct PortRequest {
     address: Option<IpAddr>,
     /// First and last of the host's ports that would do; none: any.
     host: Option<(u16, u16)>,
@@ -39,29 +39,29 @@ struct Wanted {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], or the containers' ports cannot be read.
-pub(crate) fn published(net: &Net, asked: &Named<Option<Vec<PortBinding>>>) -> Result<Vec<PortMapping>> {
-    let ports = all_wanted(asked)?;
+pub(crate) fn resolve_port_bindings(net: &Net, asked: &Named<Option<Vec<PortBinding>>>) -> Result<Vec<PortMapping>> {
+    let ports = parse_port_requests(asked)?;
     let taken = match ports.iter().any(|port| port.host.is_some_and(|(first, last)| first != last)) {
         true => net.sandboxes()?,
         false => Vec::new(),
     };
-    Ok(ports.iter().map(|port| mapping(port, &taken)).collect())
+    Ok(ports.iter().map(|port| pick_host_port(port, &taken)).collect())
 }
 
 /// A port without bindings is published on any address and port.
-fn all_wanted(asked: &Named<Option<Vec<PortBinding>>>) -> Result<Vec<Wanted>> {
+fn parse_port_requests(asked: &Named<Option<Vec<PortBinding>>>) -> Result<Vec<PortRequest>> {
     let anywhere = [PortBinding::default()];
     let mut ports = Vec::new();
     for (key, bindings) in asked.iter() {
         let bindings = bindings.as_deref().filter(|bindings| !bindings.is_empty()).unwrap_or(&anywhere);
         for binding in bindings {
-            ports.push(wanted(key, binding)?);
+            ports.push(parse_port_request(key, binding)?);
         }
     }
     Ok(ports)
 }
 
-fn wanted(key: &str, binding: &PortBinding) -> Result<Wanted> {
+fn parse_port_request(key: &str, binding: &PortBinding) -> Result<PortRequest> {
     let (container, _, protocol) = parse_exposed(key)
         .filter(|(first, last, _)| first == last)
         .ok_or_else(|| Error::bad_argument(format!("invalid containerPort: {key}")))?;
@@ -76,10 +76,10 @@ fn wanted(key: &str, binding: &PortBinding) -> Result<Wanted> {
         "" | "0" => None,
         text => Some(parse_range(text).ok_or_else(|| Error::bad_argument(format!("invalid hostPort: {text}")))?),
     };
-    Ok(Wanted { address, host, container, protocol })
+    Ok(PortRequest { address, host, container, protocol })
 }
 
-fn mapping(port: &Wanted, taken: &[Arc<Sandbox>]) -> PortMapping {
+fn pick_host_port(port: &PortRequest, taken: &[Arc<Sandbox>]) -> PortMapping {
     let is_free = |number: u16| {
         !taken.iter().flat_map(|sandbox| &sandbox.ports).any(|bound| {
             bound.host_port == number
@@ -105,13 +105,13 @@ mod tests {
     #[test]
     fn exposed_ports_are_listed_one_by_one() {
         let asked = [("80/tcp".to_owned(), Empty {}), ("90-91/udp".to_owned(), Empty {})].into_iter().collect();
-        assert_eq!(exposed(&asked).unwrap(), ["80/tcp", "90/udp", "91/udp"]);
+        assert_eq!(expand_exposed_ports(&asked).unwrap(), ["80/tcp", "90/udp", "91/udp"]);
     }
 
     #[test]
     fn without_a_place_any_port_will_do() {
         let asked = serde_json::from_str(r#"{"80/tcp":[],"81/tcp":null,"82/tcp":[{"HostPort":"8082"}]}"#).unwrap();
-        let ports = all_wanted(&asked).unwrap();
+        let ports = parse_port_requests(&asked).unwrap();
         assert_eq!(ports.iter().map(|port| port.host).collect::<Vec<_>>(), [None, None, Some((8082, 8082))]);
     }
 
@@ -133,7 +133,7 @@ mod tests {
         });
         let choose = |host_port: &str| {
             let binding = PortBinding { host_ip: String::new(), host_port: host_port.to_owned() };
-            mapping(&wanted("80/tcp", &binding).unwrap(), std::slice::from_ref(&other)).host_port
+            pick_host_port(&parse_port_request("80/tcp", &binding).unwrap(), std::slice::from_ref(&other)).host_port
         };
         assert_eq!(choose("8000-8010"), Some(8002));
         assert_eq!(choose("8000"), Some(8000));
@@ -145,7 +145,7 @@ mod tests {
     fn refuses_what_it_cannot_publish() {
         let refused = |key: &str, host_ip: &str, host_port: &str| {
             let binding = PortBinding { host_ip: host_ip.to_owned(), host_port: host_port.to_owned() };
-            wanted(key, &binding).unwrap_err().to_string()
+            parse_port_request(key, &binding).unwrap_err().to_string()
         };
         assert_eq!(refused("80/tcp", "::g", ""), "invalid IP address: ::g");
         assert_eq!(refused("80/tcp", "", "x"), "invalid hostPort: x");

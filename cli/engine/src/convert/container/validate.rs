@@ -13,12 +13,12 @@ use crate::error::{Error, Result};
 const MILLISECOND: i64 = 1_000_000;
 
 /// The checks that need nothing but the request.
-pub(crate) fn request(request: &CreateRequest) -> Result<()> {
-    let host = request.host_config.as_ref().map_or(Ok(()), host_config);
-    host.and(request.config.healthcheck.as_ref().map_or(Ok(()), health_check)).map_err(Error::bad_argument)
+pub(crate) fn validate_request(request: &CreateRequest) -> Result<()> {
+    let host = request.host_config.as_ref().map_or(Ok(()), validate_host_config);
+    host.and(request.config.healthcheck.as_ref().map_or(Ok(()), validate_health_check)).map_err(Error::bad_argument)
 }
 
-fn host_config(host: &HostConfig) -> Result<(), String> {
+fn validate_host_config(host: &HostConfig) -> Result<(), String> {
     let is_container = |mode: &str| mode.strip_prefix("container:").is_some_and(|name| !name.is_empty());
     let (ipc, pid) = (host.ipc_mode.as_str(), host.pid_mode.as_str());
     for (name, mode, is_valid) in [
@@ -50,7 +50,7 @@ fn host_config(host: &HostConfig) -> Result<(), String> {
     Ok(())
 }
 
-fn health_check(check: &HealthConfig) -> Result<(), String> {
+fn validate_health_check(check: &HealthConfig) -> Result<(), String> {
     for (name, time) in [
         ("Interval", check.interval),
         ("Timeout", check.timeout),
@@ -68,7 +68,7 @@ fn health_check(check: &HealthConfig) -> Result<(), String> {
 }
 
 /// The checks that depend on this host. Also sets the default propagation of bind mounts, and returns warnings about them.
-pub(crate) fn on_host(runtime: &Runtime, config: &mut ContainerConfig) -> Result<Vec<String>> {
+pub(crate) fn validate_on_host(runtime: &Runtime, config: &mut ContainerConfig) -> Result<Vec<String>> {
     if let Some(other) = config.pid_mode.strip_prefix("container:") {
         runtime.record(other).map_err(|error| Error::bad_argument(error.to_string()))?;
     }
@@ -77,14 +77,14 @@ pub(crate) fn on_host(runtime: &Runtime, config: &mut ContainerConfig) -> Result
         let MountType::Bind { source, propagation, .. } = &mut mount.kind else { continue };
         warnings.extend(roots.docker_path_warning(source, mount.read_only));
         if source.starts_with(&roots.root) || roots.root.starts_with(&*source) {
-            follow_unmounts(&roots.root, source, propagation)?;
+            require_unmount_propagation(&roots.root, source, propagation)?;
         }
     }
     Ok(warnings)
 }
 
 /// A private copy of the mounts below the data root would keep other containers' volumes mounted.
-fn follow_unmounts(root: &Path, source: &Path, propagation: &mut String) -> Result<()> {
+fn require_unmount_propagation(root: &Path, source: &Path, propagation: &mut String) -> Result<()> {
     match propagation.as_str() {
         "" => "rslave".clone_into(propagation),
         "rslave" | "rshared" => {}

@@ -1,4 +1,4 @@
-//! Converts Docker's service JSON to the swarm's specification. [`super::shape`] does the reverse.
+//! Converts Docker's service JSON to the swarm's specification. [`super::service_to_docker`] does the reverse.
 //!
 //! A request is merged over the existing specification: set fields replace, unset ones are kept. A new service is
 //! merged over an empty one, so create and update follow the same rules. Unsupported fields are rejected by name for
@@ -14,7 +14,7 @@ use skep_cluster::api::{
 use skep_common::limits;
 use skep_common::names::is_cdi_device;
 
-use super::enum_names::{MASQUERADE, Word};
+use super::enum_names::{EnumName, MASQUERADE};
 use super::{generic_resources, privileges};
 use crate::ErrorKind;
 use crate::convert::RUNTIME;
@@ -22,7 +22,7 @@ use crate::convert::container::config::device;
 use crate::convert::container::mounts::from_docker;
 use crate::docker::create::{DeviceMapping, HealthConfig};
 use crate::docker::mount::{self as docker_mount, Driver};
-use crate::docker::{refuse, refuse_all, service as docker};
+use crate::docker::{reject_if_set, reject_unknown_fields, service as docker};
 use crate::error::{Error, Result};
 use crate::mount;
 
@@ -36,7 +36,7 @@ const FILE_MODE_DEFAULT: u32 = 0o444;
 pub(crate) const PARALLELISM_DEFAULT: u64 = 1;
 
 /// Parses an enum name; `refused` builds the error for an unknown one. Go's empty string means unset.
-fn word<T: Word>(given: Option<&str>, refused: impl FnOnce(&str) -> String) -> Result<Option<T>> {
+fn parse_enum<T: EnumName>(given: Option<&str>, refused: impl FnOnce(&str) -> String) -> Result<Option<T>> {
     match given {
         None | Some("") => Ok(None),
         Some(word) => match T::of_word(word) {
@@ -51,21 +51,21 @@ fn invalid(what: &str) -> impl FnOnce(&str) -> String {
 }
 
 /// What is given replaces what is there.
-fn replace<T: Clone>(field: &mut T, given: Option<&T>) {
+fn set_if_some<T: Clone>(field: &mut T, given: Option<&T>) {
     if let Some(given) = given {
         field.clone_from(given);
     }
 }
 
-fn refuse_given<T: Serialize>(name: &str, value: Option<&T>) -> Result<()> {
-    value.map_or(Ok(()), |value| refuse(name, value))
+fn reject_if_present<T: Serialize>(name: &str, value: Option<&T>) -> Result<()> {
+    value.map_or(Ok(()), |value| reject_if_set(name, value))
 }
 
 /// Converts the request for a new service.
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for what cannot be, [`ErrorKind::NotSupported`] for what skep cannot do.
-pub(crate) fn spec(request: &docker::ServiceSpec) -> Result<ServiceSpec> {
+pub(crate) fn to_proto_spec(request: &docker::ServiceSpec) -> Result<ServiceSpec> {
     let placement = request.task_template.placement.as_ref();
     let follows_nodes = request.mode.global.is_some() || request.mode.global_job.is_some();
     if follows_nodes && placement.is_some_and(|placement| placement.max_replicas.is_some()) {
@@ -74,7 +74,7 @@ pub(crate) fn spec(request: &docker::ServiceSpec) -> Result<ServiceSpec> {
         ));
     }
     let mut spec = ServiceSpec::default();
-    set(&mut spec, request)?;
+    merge_spec(&mut spec, request)?;
     spec.mode.get_or_insert(service_spec::Mode::Replicated(ReplicatedService { replicas: 1 }));
     if spec.schedule.is_some() && request.task_template.restart_policy.is_none() {
         // The next run is the next try.
@@ -87,51 +87,51 @@ pub(crate) fn spec(request: &docker::ServiceSpec) -> Result<ServiceSpec> {
 /// Merges a request into a specification.
 ///
 /// # Errors
-/// As [`spec`].
-pub(crate) fn set(spec: &mut ServiceSpec, given: &docker::ServiceSpec) -> Result<()> {
-    refuse_all(&given.other)?;
+/// As [`to_proto_spec`].
+pub(crate) fn merge_spec(spec: &mut ServiceSpec, given: &docker::ServiceSpec) -> Result<()> {
+    reject_unknown_fields(&given.other)?;
     let annotations = spec.annotations.get_or_insert_default();
-    replace(&mut annotations.name, given.name.as_ref());
-    replace(&mut annotations.labels, given.labels.as_ref());
+    set_if_some(&mut annotations.name, given.name.as_ref());
+    set_if_some(&mut annotations.labels, given.labels.as_ref());
     let task = spec.task.get_or_insert_default();
-    task_spec(task, &given.task_template)?;
+    merge_task_spec(task, &given.task_template)?;
     let in_template = given.task_template.networks.as_ref();
     // Clients of before version 1.25 have them beside the template.
     let networks = in_template.filter(|networks| !networks.is_empty()).or(given.networks.as_ref()).or(in_template);
     if let Some(networks) = networks {
-        task.networks = networks.iter().map(network).collect();
+        task.networks = networks.iter().map(to_proto_network).collect();
     }
-    if let Some(mode) = mode(&given.mode)? {
+    if let Some(mode) = to_proto_mode(&given.mode)? {
         spec.mode = Some(mode);
     }
     if let Some(given) = &given.schedule {
-        schedule(spec.schedule.get_or_insert_default(), given)?;
+        merge_schedule(spec.schedule.get_or_insert_default(), given)?;
     }
     if let Some(given) = &given.update_config {
-        update_config(&mut spec.update, given, true)?;
+        merge_update_config(&mut spec.update, given, true)?;
     }
     if let Some(given) = &given.rollback_config {
-        update_config(&mut spec.rollback, given, false)?;
+        merge_update_config(&mut spec.rollback, given, false)?;
     }
     if let Some(given) = &given.autoscale {
-        autoscale(&mut spec.autoscale, given);
+        merge_autoscale(&mut spec.autoscale, given);
     }
-    replace(&mut spec.rebalance, given.rebalance.as_ref());
-    replace(&mut spec.rebalance_parallelism, given.rebalance_parallelism.as_ref());
-    replace(&mut spec.volume_affinity, given.volume_affinity.as_ref());
+    set_if_some(&mut spec.rebalance, given.rebalance.as_ref());
+    set_if_some(&mut spec.rebalance_parallelism, given.rebalance_parallelism.as_ref());
+    set_if_some(&mut spec.volume_affinity, given.volume_affinity.as_ref());
     if let Some(after) = &given.after {
-        spec.after = after.iter().map(dependency).collect::<Result<_>>()?;
+        spec.after = after.iter().map(to_proto_dependency).collect::<Result<_>>()?;
     }
-    endpoint(spec.endpoint.get_or_insert_default(), &given.endpoint_spec.clone().unwrap_or_default())
+    merge_endpoint(spec.endpoint.get_or_insert_default(), &given.endpoint_spec.clone().unwrap_or_default())
 }
 
 /// A service to wait for.
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for a condition that is none.
-pub(crate) fn dependency(given: &docker::Dependency) -> Result<Dependency> {
+pub(crate) fn to_proto_dependency(given: &docker::Dependency) -> Result<Dependency> {
     let mut before = Dependency { service: given.service.clone(), ..Dependency::default() };
-    let condition = word(given.condition.as_deref(), |condition| {
+    let condition = parse_enum(given.condition.as_deref(), |condition| {
         format!("invalid condition {condition:?}, only started, healthy and completed are supported")
     })?;
     before.set_condition(condition.unwrap_or_default());
@@ -139,18 +139,18 @@ pub(crate) fn dependency(given: &docker::Dependency) -> Result<Dependency> {
 }
 
 /// A maximum of 0 disables autoscaling.
-fn autoscale(limits: &mut Option<Autoscale>, given: &docker::Autoscale) {
+fn merge_autoscale(limits: &mut Option<Autoscale>, given: &docker::Autoscale) {
     let set = limits.get_or_insert(Autoscale { min_replicas: 1, ..Autoscale::default() });
-    replace(&mut set.min_replicas, given.min_replicas.as_ref());
-    replace(&mut set.max_replicas, given.max_replicas.as_ref());
-    replace(&mut set.cpu_percent, given.cpu_percent.as_ref());
-    replace(&mut set.memory_percent, given.memory_percent.as_ref());
+    set_if_some(&mut set.min_replicas, given.min_replicas.as_ref());
+    set_if_some(&mut set.max_replicas, given.max_replicas.as_ref());
+    set_if_some(&mut set.cpu_percent, given.cpu_percent.as_ref());
+    set_if_some(&mut set.memory_percent, given.memory_percent.as_ref());
     if given.max_replicas == Some(0) {
         *limits = None;
     }
 }
 
-fn mode(mode: &docker::Mode) -> Result<Option<service_spec::Mode>> {
+fn to_proto_mode(mode: &docker::Mode) -> Result<Option<service_spec::Mode>> {
     let replicated = mode.replicated.as_ref().map(|mode| {
         let replicas = mode.replicas.unwrap_or(1);
         service_spec::Mode::Replicated(ReplicatedService { replicas })
@@ -169,11 +169,11 @@ fn mode(mode: &docker::Mode) -> Result<Option<service_spec::Mode>> {
     }
 }
 
-fn schedule(schedule: &mut Schedule, given: &docker::Schedule) -> Result<()> {
-    replace(&mut schedule.cron, given.cron.as_ref());
-    replace(&mut schedule.time_zone, given.time_zone.as_ref());
+fn merge_schedule(schedule: &mut Schedule, given: &docker::Schedule) -> Result<()> {
+    set_if_some(&mut schedule.cron, given.cron.as_ref());
+    set_if_some(&mut schedule.time_zone, given.time_zone.as_ref());
     schedule.history = given.history.or(schedule.history);
-    let overlap = word(given.overlap.as_deref(), |overlap| {
+    let overlap = parse_enum(given.overlap.as_deref(), |overlap| {
         format!("invalid overlap {overlap:?}, only allow, forbid and replace are supported")
     })?;
     if let Some(overlap) = overlap {
@@ -182,27 +182,31 @@ fn schedule(schedule: &mut Schedule, given: &docker::Schedule) -> Result<()> {
     Ok(())
 }
 
-fn update_config(config: &mut Option<UpdateConfig>, given: &docker::UpdateConfig, may_roll_back: bool) -> Result<()> {
+fn merge_update_config(
+    config: &mut Option<UpdateConfig>,
+    given: &docker::UpdateConfig,
+    may_roll_back: bool,
+) -> Result<()> {
     let config =
         config.get_or_insert_with(|| UpdateConfig { parallelism: PARALLELISM_DEFAULT, ..UpdateConfig::default() });
-    replace(&mut config.parallelism, given.parallelism.as_ref());
-    replace(&mut config.delay_ns, given.delay.as_ref());
+    set_if_some(&mut config.parallelism, given.parallelism.as_ref());
+    set_if_some(&mut config.delay_ns, given.delay.as_ref());
     config.monitor_ns = given.monitor.or(config.monitor_ns);
-    replace(&mut config.progress_deadline_ns, given.progress_deadline.as_ref());
-    replace(&mut config.canary, given.canary.as_ref());
+    set_if_some(&mut config.progress_deadline_ns, given.progress_deadline.as_ref());
+    set_if_some(&mut config.canary, given.canary.as_ref());
     config.max_unavailable = given.max_unavailable.or(config.max_unavailable);
     if let Some(ratio) = given.max_failure_ratio.clone() {
         config.max_failure_ratio = ratio.checked()?.value();
     }
     let refused = |action: &str| format!("invalid failure action {action:?}");
-    match word(given.failure_action.as_deref(), refused)? {
+    match parse_enum(given.failure_action.as_deref(), refused)? {
         Some(UpdateFailureAction::Rollback) if !may_roll_back => {
             return Err(Error::bad_argument(refused(UpdateFailureAction::Rollback.word())));
         }
         Some(action) => config.set_failure_action(action),
         None => {}
     }
-    let order = word(given.order.as_deref(), |order| {
+    let order = parse_enum(given.order.as_deref(), |order| {
         format!("invalid order {order:?}, only start-first and stop-first are supported")
     })?;
     if let Some(order) = order {
@@ -211,23 +215,23 @@ fn update_config(config: &mut Option<UpdateConfig>, given: &docker::UpdateConfig
     Ok(())
 }
 
-fn endpoint(endpoint: &mut EndpointSpec, given: &docker::EndpointSpec) -> Result<()> {
+fn merge_endpoint(endpoint: &mut EndpointSpec, given: &docker::EndpointSpec) -> Result<()> {
     if let Some(ports) = &given.ports {
-        endpoint.ports = ports.iter().map(port).collect::<Result<_>>()?;
+        endpoint.ports = ports.iter().map(to_proto_port).collect::<Result<_>>()?;
     }
-    let mode = word(given.mode.as_deref(), |mode| {
+    let mode = parse_enum(given.mode.as_deref(), |mode| {
         format!("invalid endpoint mode {mode:?}, only vip and dnsrr are supported")
     })?;
     if let Some(mode) = mode {
         endpoint.set_mode(mode);
     }
-    let balance = word(given.balance.as_deref(), |balance| {
+    let balance = parse_enum(given.balance.as_deref(), |balance| {
         format!("invalid endpoint balance {balance:?}, only round-robin, least-connections and source are supported")
     })?;
     if let Some(balance) = balance {
         endpoint.set_balance(balance);
     }
-    replace(&mut endpoint.idle_timeout_ns, given.idle_timeout.as_ref());
+    set_if_some(&mut endpoint.idle_timeout_ns, given.idle_timeout.as_ref());
     Ok(())
 }
 
@@ -235,7 +239,7 @@ fn endpoint(endpoint: &mut EndpointSpec, given: &docker::EndpointSpec) -> Result
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for a word that is none.
-pub(crate) fn port(port: &docker::PortConfig) -> Result<PortConfig> {
+pub(crate) fn to_proto_port(port: &docker::PortConfig) -> Result<PortConfig> {
     let mut wanted = PortConfig {
         name: port.name.clone().unwrap_or_default(),
         target_port: port.target_port.unwrap_or_default(),
@@ -243,8 +247,10 @@ pub(crate) fn port(port: &docker::PortConfig) -> Result<PortConfig> {
         host_ip: port.host_ip.clone().unwrap_or_default(),
         ..PortConfig::default()
     };
-    wanted.set_protocol(word(port.protocol.as_deref(), invalid("PortConfig.Protocol"))?.unwrap_or_default());
-    wanted.set_publish_mode(word(port.publish_mode.as_deref(), invalid("PortConfig.PublishMode"))?.unwrap_or_default());
+    wanted.set_protocol(parse_enum(port.protocol.as_deref(), invalid("PortConfig.Protocol"))?.unwrap_or_default());
+    wanted.set_publish_mode(
+        parse_enum(port.publish_mode.as_deref(), invalid("PortConfig.PublishMode"))?.unwrap_or_default(),
+    );
     wanted.masquerade = match port.source.as_deref() {
         None | Some("" | "client") => false,
         Some(MASQUERADE) if wanted.publish_mode() == PublishMode::Ingress => true,
@@ -259,7 +265,7 @@ pub(crate) fn port(port: &docker::PortConfig) -> Result<PortConfig> {
 }
 
 /// A network to be on.
-pub(crate) fn network(network: &docker::NetworkAttachmentConfig) -> NetworkAttachmentSpec {
+pub(crate) fn to_proto_network(network: &docker::NetworkAttachmentConfig) -> NetworkAttachmentSpec {
     NetworkAttachmentSpec {
         target: network.target.clone().unwrap_or_default(),
         aliases: network.aliases.clone().unwrap_or_default(),
@@ -272,25 +278,29 @@ pub(crate) fn network(network: &docker::NetworkAttachmentConfig) -> NetworkAttac
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for an owner that is no number.
-pub(crate) fn secret(given: &docker::FileReference) -> Result<BlobReference> {
-    reference(given, given.secret_id.as_ref(), given.secret_name.as_ref())
+pub(crate) fn to_proto_secret(given: &docker::FileReference) -> Result<BlobReference> {
+    to_blob_reference(given, given.secret_id.as_ref(), given.secret_name.as_ref())
 }
 
 /// A config to have.
 ///
 /// # Errors
-/// As [`secret`], and [`ErrorKind::NotSupported`] for one that is no file.
-pub(crate) fn config(given: &docker::FileReference) -> Result<BlobReference> {
+/// As [`to_proto_secret`], and [`ErrorKind::NotSupported`] for one that is no file.
+pub(crate) fn to_proto_config(given: &docker::FileReference) -> Result<BlobReference> {
     if given.runtime.as_ref().is_some_and(|runtime| !runtime.is_null()) {
         return Err(Error::new(
             ErrorKind::NotSupported,
             "a config for the runtime instead of the container is not supported",
         ));
     }
-    reference(given, given.config_id.as_ref(), given.config_name.as_ref())
+    to_blob_reference(given, given.config_id.as_ref(), given.config_name.as_ref())
 }
 
-fn reference(given: &docker::FileReference, id: Option<&String>, name: Option<&String>) -> Result<BlobReference> {
+fn to_blob_reference(
+    given: &docker::FileReference,
+    id: Option<&String>,
+    name: Option<&String>,
+) -> Result<BlobReference> {
     let file = given.file.clone().unwrap_or_default();
     let name = name.cloned().unwrap_or_default();
     let number = |what: &str, text: Option<String>| match text.as_deref() {
@@ -313,7 +323,7 @@ fn reference(given: &docker::FileReference, id: Option<&String>, name: Option<&S
 }
 
 /// A limit of the processes.
-pub(crate) fn ulimit(limit: &docker::Ulimit) -> Ulimit {
+pub(crate) fn to_proto_ulimit(limit: &docker::Ulimit) -> Ulimit {
     Ulimit {
         name: limit.name.clone().unwrap_or_default(),
         soft: limit.soft.unwrap_or_default(),
@@ -321,28 +331,28 @@ pub(crate) fn ulimit(limit: &docker::Ulimit) -> Ulimit {
     }
 }
 
-fn task_spec(task: &mut TaskSpec, given: &docker::TaskSpec) -> Result<()> {
-    refuse_all(&given.other)?;
-    refuse_given("PluginSpec", given.plugin_spec.as_ref())?;
-    refuse_given("NetworkAttachmentSpec", given.network_attachment_spec.as_ref())?;
+fn merge_task_spec(task: &mut TaskSpec, given: &docker::TaskSpec) -> Result<()> {
+    reject_unknown_fields(&given.other)?;
+    reject_if_present("PluginSpec", given.plugin_spec.as_ref())?;
+    reject_if_present("NetworkAttachmentSpec", given.network_attachment_spec.as_ref())?;
     if let Some(runtime) = given.runtime.as_deref().filter(|runtime| !["", RUNTIME].contains(runtime)) {
         return Err(Error::new(ErrorKind::NotSupported, format!("the runtime {runtime:?} is not supported")));
     }
-    container(task.container.get_or_insert_default(), &given.container_spec.clone().unwrap_or_default())?;
+    merge_container(task.container.get_or_insert_default(), &given.container_spec.clone().unwrap_or_default())?;
     if let Some(given) = &given.resources {
-        resources(task.resources.get_or_insert_default(), given)?;
+        merge_resources(task.resources.get_or_insert_default(), given)?;
     }
     if let Some(given) = &given.restart_policy {
-        restart_policy(task.restart.get_or_insert_default(), given)?;
+        merge_restart_policy(task.restart.get_or_insert_default(), given)?;
     }
     if let Some(given) = &given.placement {
-        placement(task.placement.get_or_insert_default(), given);
+        merge_placement(task.placement.get_or_insert_default(), given);
     }
     if let Some(given) = &given.log_driver {
         let is_unset = given.name.as_deref() == Some("") && given.options.as_ref().is_none_or(|it| it.is_empty());
-        task.log_driver = (!is_unset).then(|| log_driver(&log_driver_over(task.log_driver.as_ref(), given)));
+        task.log_driver = (!is_unset).then(|| to_proto_log_driver(&merge_log_driver(task.log_driver.as_ref(), given)));
     }
-    replace(&mut task.single, given.single.as_ref());
+    set_if_some(&mut task.single, given.single.as_ref());
     task.stop_drain_ns = given.stop_drain.or(task.stop_drain_ns);
     if given.force_update != 0 {
         task.force_update = given.force_update;
@@ -351,7 +361,7 @@ fn task_spec(task: &mut TaskSpec, given: &docker::TaskSpec) -> Result<()> {
 }
 
 /// Options without a name are for the driver that is there, beside those that it has.
-pub(crate) fn log_driver_over(present: Option<&LogDriver>, given: &Driver) -> Driver {
+pub(crate) fn merge_log_driver(present: Option<&LogDriver>, given: &Driver) -> Driver {
     let more = given.options.as_ref().filter(|options| given.name.is_none() && !options.is_empty());
     let Some((present, more)) = present.zip(more) else { return given.clone() };
     let mut options = present.options.clone();
@@ -360,25 +370,26 @@ pub(crate) fn log_driver_over(present: Option<&LogDriver>, given: &Driver) -> Dr
 }
 
 /// What keeps the output of tasks.
-pub(crate) fn log_driver(driver: &Driver) -> LogDriver {
+pub(crate) fn to_proto_log_driver(driver: &Driver) -> LogDriver {
     let name = driver.name.as_deref().filter(|name| !name.is_empty()).unwrap_or(LOG_DRIVER_DEFAULT);
     LogDriver { name: name.to_owned(), options: driver.options.clone().unwrap_or_default() }
 }
 
-fn resources(requirements: &mut ResourceRequirements, given: &docker::ResourceRequirements) -> Result<()> {
+fn merge_resources(requirements: &mut ResourceRequirements, given: &docker::ResourceRequirements) -> Result<()> {
     if let Some(given) = &given.limits {
         limits::check_memory(given.memory_bytes)?;
         if given.pids.is_some_and(|pids| pids < 0) {
             return Err(Error::bad_argument("--limit-pids cannot be negative"));
         }
-        refuse_given("GenericResources", given.generic_resources.as_ref())?;
-        amounts(&mut requirements.limits, given);
-        replace(&mut requirements.limit_pids, given.pids.as_ref());
+        reject_if_present("GenericResources", given.generic_resources.as_ref())?;
+        merge_amounts(&mut requirements.limits, given);
+        set_if_some(&mut requirements.limit_pids, given.pids.as_ref());
     }
     if let Some(given) = &given.reservations {
-        amounts(&mut requirements.reservations, given);
+        merge_amounts(&mut requirements.reservations, given);
         if let Some(resources) = &given.generic_resources {
-            requirements.reservations.get_or_insert_default().generic = generic_resources::reserved(resources)?;
+            requirements.reservations.get_or_insert_default().generic =
+                generic_resources::parse_reservations(resources)?;
         }
     }
     requirements.swap_bytes = given.swap_bytes.or(requirements.swap_bytes);
@@ -390,34 +401,34 @@ fn resources(requirements: &mut ResourceRequirements, given: &docker::ResourceRe
     Ok(())
 }
 
-fn amounts(amounts: &mut Option<Resources>, given: &docker::Amounts) {
+fn merge_amounts(amounts: &mut Option<Resources>, given: &docker::Amounts) {
     // An empty object asks for nothing.
     if given.nano_cpus.is_some() || given.memory_bytes.is_some() {
         let amounts = amounts.get_or_insert_default();
-        replace(&mut amounts.nano_cpus, given.nano_cpus.as_ref());
-        replace(&mut amounts.memory_bytes, given.memory_bytes.as_ref());
+        set_if_some(&mut amounts.nano_cpus, given.nano_cpus.as_ref());
+        set_if_some(&mut amounts.memory_bytes, given.memory_bytes.as_ref());
     }
 }
 
-fn restart_policy(policy: &mut RestartPolicy, given: &docker::RestartPolicy) -> Result<()> {
-    let condition = word(given.condition.as_deref(), |condition| {
+fn merge_restart_policy(policy: &mut RestartPolicy, given: &docker::RestartPolicy) -> Result<()> {
+    let condition = parse_enum(given.condition.as_deref(), |condition| {
         format!("invalid restart condition {condition:?}, only none, on-failure and any are supported")
     })?;
     if let Some(condition) = condition {
         policy.set_condition(condition);
     }
     policy.delay_ns = given.delay.or(policy.delay_ns);
-    replace(&mut policy.max_attempts, given.max_attempts.as_ref());
-    replace(&mut policy.window_ns, given.window.as_ref());
+    set_if_some(&mut policy.max_attempts, given.max_attempts.as_ref());
+    set_if_some(&mut policy.window_ns, given.window.as_ref());
     policy.delay_max_ns = given.max_delay.or(policy.delay_max_ns);
     Ok(())
 }
 
-fn placement(placement: &mut Placement, given: &docker::Placement) {
-    replace(&mut placement.constraints, given.constraints.as_ref());
-    replace(&mut placement.max_replicas_per_node, given.max_replicas.as_ref());
+fn merge_placement(placement: &mut Placement, given: &docker::Placement) {
+    set_if_some(&mut placement.constraints, given.constraints.as_ref());
+    set_if_some(&mut placement.max_replicas_per_node, given.max_replicas.as_ref());
     if let Some(given) = &given.preferences {
-        (placement.spread, placement.affinities) = preferences(given);
+        (placement.spread, placement.affinities) = split_preferences(given);
     }
     if let Some(platforms) = &given.platforms {
         let platform = |platform: &docker::Platform| Platform {
@@ -429,7 +440,7 @@ fn placement(placement: &mut Placement, given: &docker::Placement) {
 }
 
 /// Labels over which tasks are spread, and services that are liked or disliked.
-pub(crate) fn preferences(preferences: &[docker::Preference]) -> (Vec<String>, Vec<Affinity>) {
+pub(crate) fn split_preferences(preferences: &[docker::Preference]) -> (Vec<String>, Vec<Affinity>) {
     let spread = preferences.iter().filter_map(|preference| preference.spread.as_ref());
     let affinities = preferences.iter().filter_map(|preference| preference.affinity.as_ref());
     (
@@ -438,68 +449,68 @@ pub(crate) fn preferences(preferences: &[docker::Preference]) -> (Vec<String>, V
     )
 }
 
-fn container(container: &mut ContainerSpec, given: &docker::ContainerSpec) -> Result<()> {
-    refuse_all(&given.other)?;
-    refuse("Isolation", &given.isolation.as_deref().filter(|isolation| *isolation != "default"))?;
-    replace(&mut container.image, given.image.as_ref());
-    replace(&mut container.labels, given.labels.as_ref());
-    replace(&mut container.command, given.command.as_ref());
-    replace(&mut container.args, given.args.as_ref());
-    replace(&mut container.hostname, given.hostname.as_ref());
-    replace(&mut container.env, given.env.as_ref());
-    replace(&mut container.dir, given.dir.as_ref());
-    replace(&mut container.user, given.user.as_ref());
-    replace(&mut container.groups, given.groups.as_ref());
-    replace(&mut container.init, given.init.as_ref());
-    replace(&mut container.tty, given.tty.as_ref());
-    replace(&mut container.open_stdin, given.open_stdin.as_ref());
-    replace(&mut container.read_only, given.read_only.as_ref());
-    replace(&mut container.stop_signal, given.stop_signal.as_ref());
+fn merge_container(container: &mut ContainerSpec, given: &docker::ContainerSpec) -> Result<()> {
+    reject_unknown_fields(&given.other)?;
+    reject_if_set("Isolation", &given.isolation.as_deref().filter(|isolation| *isolation != "default"))?;
+    set_if_some(&mut container.image, given.image.as_ref());
+    set_if_some(&mut container.labels, given.labels.as_ref());
+    set_if_some(&mut container.command, given.command.as_ref());
+    set_if_some(&mut container.args, given.args.as_ref());
+    set_if_some(&mut container.hostname, given.hostname.as_ref());
+    set_if_some(&mut container.env, given.env.as_ref());
+    set_if_some(&mut container.dir, given.dir.as_ref());
+    set_if_some(&mut container.user, given.user.as_ref());
+    set_if_some(&mut container.groups, given.groups.as_ref());
+    set_if_some(&mut container.init, given.init.as_ref());
+    set_if_some(&mut container.tty, given.tty.as_ref());
+    set_if_some(&mut container.open_stdin, given.open_stdin.as_ref());
+    set_if_some(&mut container.read_only, given.read_only.as_ref());
+    set_if_some(&mut container.stop_signal, given.stop_signal.as_ref());
     container.stop_grace_period_ns = given.stop_grace_period.or(container.stop_grace_period_ns);
-    replace(&mut container.hosts, given.hosts.as_ref());
-    replace(&mut container.sysctls, given.sysctls.as_ref());
+    set_if_some(&mut container.hosts, given.hosts.as_ref());
+    set_if_some(&mut container.sysctls, given.sysctls.as_ref());
     // Keep the spelling: Ansible updates a service until it reads back what it requested.
-    replace(&mut container.cap_add, given.capability_add.as_ref());
-    replace(&mut container.cap_drop, given.capability_drop.as_ref());
-    replace(&mut container.oom_score_adj, given.oom_score_adj.as_ref());
-    replace(&mut container.privileged, given.privileged.as_ref());
-    replace(&mut container.pid_mode, given.pid_mode.as_ref());
-    replace(&mut container.ipc_mode, given.ipc_mode.as_ref());
-    replace(&mut container.userns_mode, given.userns_mode.as_ref());
-    replace(&mut container.shm_size_bytes, given.shm_size.as_ref());
-    replace(&mut container.post_start, given.post_start.as_deref().map(hooks).as_ref());
-    replace(&mut container.pre_stop, given.pre_stop.as_deref().map(hooks).as_ref());
+    set_if_some(&mut container.cap_add, given.capability_add.as_ref());
+    set_if_some(&mut container.cap_drop, given.capability_drop.as_ref());
+    set_if_some(&mut container.oom_score_adj, given.oom_score_adj.as_ref());
+    set_if_some(&mut container.privileged, given.privileged.as_ref());
+    set_if_some(&mut container.pid_mode, given.pid_mode.as_ref());
+    set_if_some(&mut container.ipc_mode, given.ipc_mode.as_ref());
+    set_if_some(&mut container.userns_mode, given.userns_mode.as_ref());
+    set_if_some(&mut container.shm_size_bytes, given.shm_size.as_ref());
+    set_if_some(&mut container.post_start, given.post_start.as_deref().map(to_proto_hooks).as_ref());
+    set_if_some(&mut container.pre_stop, given.pre_stop.as_deref().map(to_proto_hooks).as_ref());
     if let Some(devices) = &given.devices {
-        container.devices = devices.iter().map(mapped).collect::<Result<_>>()?;
+        container.devices = devices.iter().map(to_proto_device).collect::<Result<_>>()?;
     }
     if given.security_opt.is_some() || given.privileges.is_some() {
         let options = given.security_opt.as_deref().unwrap_or_default();
-        container.security_opt = privileges::options(options, given.privileges.as_ref())?;
+        container.security_opt = privileges::to_security_options(options, given.privileges.as_ref())?;
     }
     if let Some(dns) = &given.dns_config {
-        replace(&mut container.dns_nameservers, dns.nameservers.as_ref());
-        replace(&mut container.dns_search, dns.search.as_ref());
-        replace(&mut container.dns_options, dns.options.as_ref());
+        set_if_some(&mut container.dns_nameservers, dns.nameservers.as_ref());
+        set_if_some(&mut container.dns_search, dns.search.as_ref());
+        set_if_some(&mut container.dns_options, dns.options.as_ref());
     }
     if let Some(mounts) = &given.mounts {
-        container.mounts = mounts.iter().map(mount).collect::<Result<_>>()?;
+        container.mounts = mounts.iter().map(to_proto_mount).collect::<Result<_>>()?;
     }
     if let Some(secrets) = &given.secrets {
-        container.secrets = secrets.iter().map(secret).collect::<Result<_>>()?;
+        container.secrets = secrets.iter().map(to_proto_secret).collect::<Result<_>>()?;
     }
     if let Some(configs) = &given.configs {
-        container.configs = configs.iter().map(config).collect::<Result<_>>()?;
+        container.configs = configs.iter().map(to_proto_config).collect::<Result<_>>()?;
     }
     if let Some(ulimits) = &given.ulimits {
-        container.ulimits = ulimits.iter().map(ulimit).collect();
+        container.ulimits = ulimits.iter().map(to_proto_ulimit).collect();
     }
     if let Some(given) = &given.healthcheck {
-        health_check(container.health_check.get_or_insert_default(), given);
+        merge_health_check(container.health_check.get_or_insert_default(), given);
     }
     Ok(())
 }
 
-fn hooks(given: &[docker::Hook]) -> Vec<Hook> {
+fn to_proto_hooks(given: &[docker::Hook]) -> Vec<Hook> {
     let hook = |given: &docker::Hook| Hook {
         command: given.cmd.clone(),
         env: given.env.clone(),
@@ -514,7 +525,7 @@ fn hooks(given: &[docker::Hook]) -> Vec<Hook> {
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`].
-pub(crate) fn mapped(given: &DeviceMapping) -> Result<Device> {
+pub(crate) fn to_proto_device(given: &DeviceMapping) -> Result<Device> {
     let name = &given.path_on_host;
     if is_cdi_device(name) {
         return Ok(Device { source: name.clone(), target: name.clone(), permissions: String::new() });
@@ -525,16 +536,16 @@ pub(crate) fn mapped(given: &DeviceMapping) -> Result<Device> {
 }
 
 /// In a health check, nought and no command stand for the image's, or the default.
-fn health_check(check: &mut HealthCheck, given: &HealthConfig) {
+fn merge_health_check(check: &mut HealthCheck, given: &HealthConfig) {
     // Setting any health check option re-enables a disabled check.
     if check.test.first().is_some_and(|word| word == "NONE") {
         check.test.clear();
     }
-    replace(&mut check.test, given.test.as_ref());
-    replace(&mut check.interval_ns, given.interval.as_ref());
-    replace(&mut check.timeout_ns, given.timeout.as_ref());
-    replace(&mut check.start_period_ns, given.start_period.as_ref());
-    replace(&mut check.start_interval_ns, given.start_interval.as_ref());
+    set_if_some(&mut check.test, given.test.as_ref());
+    set_if_some(&mut check.interval_ns, given.interval.as_ref());
+    set_if_some(&mut check.timeout_ns, given.timeout.as_ref());
+    set_if_some(&mut check.start_period_ns, given.start_period.as_ref());
+    set_if_some(&mut check.start_interval_ns, given.start_interval.as_ref());
     if let Some(retries) = given.retries.filter(|retries| *retries >= 0) {
         check.retries = u32::try_from(retries).unwrap_or(u32::MAX);
     }
@@ -544,11 +555,11 @@ fn health_check(check: &mut HealthCheck, given: &HealthConfig) {
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for what cannot be, [`ErrorKind::NotSupported`] for what tasks do not have.
-pub(crate) fn mount(given: &docker_mount::Mount) -> Result<Mount> {
+pub(crate) fn to_proto_mount(given: &docker_mount::Mount) -> Result<Mount> {
     let wanted = from_docker(given)?;
-    refuse("BindOptions.NonRecursive", &wanted.not_recursive)?;
-    refuse("BindOptions.ReadOnlyNonRecursive", &wanted.writable_below)?;
-    refuse("TmpfsOptions.Options", &wanted.tmpfs_options)?;
+    reject_if_set("BindOptions.NonRecursive", &wanted.not_recursive)?;
+    reject_if_set("BindOptions.ReadOnlyNonRecursive", &wanted.writable_below)?;
+    reject_if_set("TmpfsOptions.Options", &wanted.tmpfs_options)?;
     mount::check(&wanted).map_err(Error::bad_argument)?;
     Ok(mount::to_api(&wanted))
 }

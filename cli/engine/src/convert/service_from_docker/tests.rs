@@ -9,7 +9,7 @@ use crate::convert::service_to_docker;
 use crate::mount::{Kind, MountSpec, from_api};
 
 fn read(body: Value) -> Result<ServiceSpec> {
-    spec(&serde_json::from_value(body).unwrap())
+    to_proto_spec(&serde_json::from_value(body).unwrap())
 }
 
 fn body(container: Value) -> Value {
@@ -54,7 +54,7 @@ fn what_is_asked_for_is_shown() {
         },
     });
     let wanted = read(asked.clone()).unwrap();
-    assert_eq!(serde_json::to_value(service_to_docker::spec(Some(&wanted))).unwrap(), asked);
+    assert_eq!(serde_json::to_value(service_to_docker::to_docker_spec(Some(&wanted))).unwrap(), asked);
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn a_mount_reaches_its_node_as_it_was_asked_for() {
         ..MountSpec::default()
     };
     for spec in [spec, memory, bind, image] {
-        assert_eq!(from_api(&super::mount(&to_docker(&spec)).unwrap()), spec);
+        assert_eq!(from_api(&super::to_proto_mount(&to_docker(&spec)).unwrap()), spec);
     }
 }
 
@@ -134,7 +134,7 @@ fn what_is_not_known_is_refused_where_it_asks_for_something() {
 fn refused(change: impl FnOnce(&mut docker::ServiceSpec)) -> String {
     let mut request = docker::ServiceSpec::default();
     change(&mut request);
-    spec(&request).unwrap_err().to_string()
+    to_proto_spec(&request).unwrap_err().to_string()
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn what_is_not_said_has_dockers_defaults() {
     };
     let options = Some([("max-size".to_owned(), "1m".to_owned())].into());
     request.task_template.log_driver = Some(Driver { name: None, options });
-    let wanted = spec(&request).unwrap();
+    let wanted = to_proto_spec(&request).unwrap();
     let update = wanted.update.unwrap();
     assert_eq!((update.parallelism, update.delay_ns, update.monitor_ns), (1, 1, None));
     assert_eq!(wanted.task.unwrap().log_driver.unwrap().name, "json-file");
@@ -240,7 +240,7 @@ fn what_is_not_said_stays() {
     }))
     .unwrap();
     let before = there.clone();
-    set(&mut there, &docker::ServiceSpec::default()).unwrap();
+    merge_spec(&mut there, &docker::ServiceSpec::default()).unwrap();
     assert_eq!(there, before, "nothing is asked");
 
     let asked = json!({
@@ -250,7 +250,7 @@ fn what_is_not_said_stays() {
         },
         "UpdateConfig": {"Delay": 8},
     });
-    set(&mut there, &serde_json::from_value(asked).unwrap()).unwrap();
+    merge_spec(&mut there, &serde_json::from_value(asked).unwrap()).unwrap();
     let task = there.task.unwrap();
     let container = task.container.unwrap();
     assert_eq!((container.image.as_str(), container.user.as_str(), container.tty), ("x:1", "2", true));
@@ -278,7 +278,7 @@ fn what_portainer_notes_for_itself_asks_for_nothing() {
 #[test]
 fn a_share_is_told_with_the_digits_that_it_was_asked_with() {
     let wanted = read(json!({"UpdateConfig": {"MaxFailureRatio": 0.1}})).unwrap();
-    let told = serde_json::to_value(service_to_docker::spec(Some(&wanted))).unwrap();
+    let told = serde_json::to_value(service_to_docker::to_docker_spec(Some(&wanted))).unwrap();
     assert_eq!(told["UpdateConfig"]["MaxFailureRatio"].to_string(), "0.1");
 }
 
@@ -293,7 +293,7 @@ fn capabilities_are_kept_as_they_are_spelled() {
 fn a_health_check_can_be_left_to_the_image_again() {
     for (word, test) in [("NONE", None), ("CMD", Some(Vec::new()))] {
         let mut check = HealthCheck { test: vec![word.to_owned()], start_period_ns: 7, ..HealthCheck::default() };
-        health_check(&mut check, &HealthConfig { test, start_period: Some(0), ..HealthConfig::default() });
+        merge_health_check(&mut check, &HealthConfig { test, start_period: Some(0), ..HealthConfig::default() });
         assert_eq!(check, HealthCheck::default());
     }
 }

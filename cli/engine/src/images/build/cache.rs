@@ -13,12 +13,12 @@ use skep_common::id_map::IdMap;
 use skep_image::ImageId;
 use skep_runtime::Roots;
 
-use super::{BUILDAH, remove};
+use super::{BUILDAH, remove_or_warn};
 use crate::docker::usage::BuildCache;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
-use crate::time::moment;
+use crate::time::parse_time_arg;
 
 /// Docker's record type for the cache of build steps.
 const KIND: &str = "regular";
@@ -27,7 +27,7 @@ const FILTERS: [&str; 11] =
     ["until", "unused-for", "id", "parent", "type", "description", "inuse", "shared", "private", "label", "label!"];
 
 /// The prefix under which imported base images are named by their immutable ids.
-const KEPT: &str = "localhost/skep-base";
+const BASE_IMAGE_PREFIX: &str = "localhost/skep-base";
 
 impl Engine {
     /// Removes the build cache, unless a build is running or the filters exclude it; returns the bytes reclaimed.
@@ -36,9 +36,9 @@ impl Engine {
     /// The caller is not root, or [`crate::ErrorKind::BadArgument`] for a filter that cannot be read.
     pub fn prune_builds(&self, filters: &Filters) -> Result<u64> {
         self.require_root()?;
-        let cache = Cache::of(self.roots());
-        let is_meant = is_meant(filters, cache.used_at(), Timestamp::now())?;
-        let Some(_alone) = FileLock::attempt_existing(&cache.lock()).ok().flatten().filter(|_| is_meant) else {
+        let cache = Cache::new(self.roots());
+        let is_meant = matches_prune_filters(filters, cache.used_at(), Timestamp::now())?;
+        let Some(_alone) = FileLock::attempt_existing(&cache.lock_path()).ok().flatten().filter(|_| is_meant) else {
             return Ok(0);
         };
         let before = cache.size();
@@ -48,7 +48,7 @@ impl Engine {
 
     /// The whole build cache as one record.
     pub(crate) fn build_cache(&self) -> Option<BuildCache> {
-        let size = i64::try_from(Cache::of(self.roots()).size()).unwrap_or(i64::MAX);
+        let size = i64::try_from(Cache::new(self.roots()).size()).unwrap_or(i64::MAX);
         (size > 0).then(|| BuildCache { id: BUILDAH.to_owned(), kind: KIND.to_owned(), size, ..BuildCache::default() })
     }
 }
@@ -60,22 +60,22 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    pub(super) fn of(roots: &Roots) -> Self {
+    pub(super) fn new(roots: &Roots) -> Self {
         Self { directory: roots.root.join("build-cache"), run: roots.run_root.join("build-cache") }
     }
 
-    fn lock(&self) -> PathBuf {
+    fn lock_path(&self) -> PathBuf {
         self.directory.join("lock")
     }
 
     /// The file whose mtime records the last build.
-    fn mark(&self) -> PathBuf {
+    fn last_used_path(&self) -> PathBuf {
         self.directory.join("used")
     }
 
     /// When the last build started. A cache without the marker file counts as very old.
     fn used_at(&self) -> Timestamp {
-        let written = fs::metadata(self.mark()).and_then(|mark| mark.modified()).ok();
+        let written = fs::metadata(self.last_used_path()).and_then(|mark| mark.modified()).ok();
         written.and_then(|time| Timestamp::try_from(time).ok()).unwrap_or(Timestamp::UNIX_EPOCH)
     }
 
@@ -84,20 +84,20 @@ impl Cache {
     }
 
     /// Takes a shared lock on the cache for one build.
-    pub(super) fn share(&self) -> Result<FileLock> {
+    pub(super) fn lock_shared(&self) -> Result<FileLock> {
         make_directory(&self.directory)?;
-        if let Some(_alone) = FileLock::attempt(&self.lock())? {
-            self.tidy();
+        if let Some(_alone) = FileLock::attempt(&self.lock_path())? {
+            self.clean_up();
         }
-        let lock = FileLock::shared(&self.lock())?;
-        fs::write(self.mark(), "\n").map_err(Error::file("write", &self.mark()))?;
+        let lock = FileLock::shared(&self.lock_path())?;
+        fs::write(self.last_used_path(), "\n").map_err(Error::file("write", &self.last_used_path()))?;
         Ok(lock)
     }
 
     pub(super) fn buildah(&self) -> Command {
         let mut command = Command::new(BUILDAH);
         command.arg("--root").arg(self.storage()).arg("--runroot").arg(&self.run);
-        if let Some((user, group)) = ordinary_user() {
+        if let Some((user, group)) = rootless_ids() {
             // Otherwise buildah assumes that it is the host's root: it also runs rootless users in their own user
             // namespace.
             command.env("_CONTAINERS_USERNS_CONFIGURED", "done");
@@ -108,32 +108,32 @@ impl Cache {
         command
     }
 
-    fn tidy(&self) {
+    fn clean_up(&self) {
         if !self.storage().exists() {
             return;
         }
-        if self.is_in_the_way() {
+        if self.is_under_disk_pressure() {
             return self.clear();
         }
         // Containers of builds that were killed.
-        self.ask(&["rm", "--all"]);
-        let listed = self.ask(&["images", "--noheading", "--format", "{{.Name}}:{{.Tag}}"]);
-        let names: Vec<&str> = passing(&listed).collect();
+        self.run_buildah(&["rm", "--all"]);
+        let listed = self.run_buildah(&["images", "--noheading", "--format", "{{.Name}}:{{.Tag}}"]);
+        let names: Vec<&str> = mutable_names(&listed).collect();
         if !names.is_empty() {
-            self.ask(&[&["rmi"][..], &names].concat());
+            self.run_buildah(&[&["rmi"][..], &names].concat());
         }
     }
 
     /// Runs buildah and returns its output. Failures are ignored.
-    fn ask(&self, words: &[&str]) -> String {
+    fn run_buildah(&self, words: &[&str]) -> String {
         let told = self.buildah().args(words).stderr(Stdio::null()).output();
         told.map(|told| String::from_utf8_lossy(&told.stdout).into_owned()).unwrap_or_default()
     }
 
-    fn is_in_the_way(&self) -> bool {
+    fn is_under_disk_pressure(&self) -> bool {
         rustix::fs::statvfs(&self.directory).is_ok_and(|disk| {
             let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-            gives_way(bytes(disk.f_bavail), bytes(disk.f_blocks), || self.size())
+            should_evict(bytes(disk.f_bavail), bytes(disk.f_blocks), || self.size())
         })
     }
 
@@ -142,17 +142,17 @@ impl Cache {
     }
 
     fn clear(&self) {
-        remove(&self.storage());
-        remove(&self.run);
+        remove_or_warn(&self.storage());
+        remove_or_warn(&self.run);
     }
 }
 
 /// Whether the filters match the build cache. To Docker it is one record: regular, not in use and shared with no image,
 /// so it is pruned even without `all`.
-fn is_meant(filters: &Filters, used_at: Timestamp, now: Timestamp) -> Result<bool> {
+fn matches_prune_filters(filters: &Filters, used_at: Timestamp, now: Timestamp) -> Result<bool> {
     filters.accept(&FILTERS)?;
     let ages = ["until", "unused-for"].into_iter().flat_map(|key| filters.values(key));
-    let limits = ages.map(|text| moment(text, now)).collect::<Result<Vec<_>>>()?;
+    let limits = ages.map(|text| parse_time_arg(text, now)).collect::<Result<Vec<_>>>()?;
     let [in_use, shared, private] = ["inuse", "shared", "private"].map(|key| filters.flag(key));
     Ok(limits.iter().all(|limit| used_at <= *limit)
         && in_use? != Some(true)
@@ -162,28 +162,28 @@ fn is_meant(filters: &Filters, used_at: Timestamp, now: Timestamp) -> Result<boo
         && filters.any("type", |kind| kind == KIND)
         && filters.any("parent", str::is_empty)
         && filters.any("description", str::is_empty)
-        && filters.labels_wanted(&BTreeMap::new()))
+        && filters.matches_label_filters(&BTreeMap::new()))
 }
 
 /// The host uid and gid of this process, if rootless.
-fn ordinary_user() -> Option<(u32, u32)> {
+fn rootless_ids() -> Option<(u32, u32)> {
     let users = IdMap::of_users();
     if users.is_partial() { users.outside(0).zip(IdMap::of_groups().outside(0)) } else { None }
 }
 
 /// The name by which an image that was brought from here is known.
-pub(super) fn kept_name(id: &ImageId) -> String {
-    format!("{KEPT}/{}", id.0.hex())
+pub(super) fn cached_base_name(id: &ImageId) -> String {
+    format!("{BASE_IMAGE_PREFIX}/{}", id.0.hex())
 }
 
 /// The names in buildah's list that may mean another image by now, here or at their registry.
-fn passing(listed: &str) -> impl Iterator<Item = &str> {
-    listed.lines().filter(|name| !name.ends_with(":<none>") && !name.starts_with(KEPT))
+fn mutable_names(listed: &str) -> impl Iterator<Item = &str> {
+    listed.lines().filter(|name| !name.ends_with(":<none>") && !name.starts_with(BASE_IMAGE_PREFIX))
 }
 
 /// Whether to remove the cache because the disk is nearly full and the cache is larger than the free space. The size is
 /// slow to compute, so it is read only for a nearly full disk.
-fn gives_way(free: u64, whole: u64, size: impl FnOnce() -> u64) -> bool {
+fn should_evict(free: u64, whole: u64, size: impl FnOnce() -> u64) -> bool {
     free < whole / 10 && size() > free
 }
 
@@ -200,7 +200,7 @@ mod tests {
         let is_meant = |key: &str, value: &str| {
             let mut filters = Filters::default();
             filters.add(key, value);
-            is_meant(&filters, second(10_000), second(20_000)).ok()
+            matches_prune_filters(&filters, second(10_000), second(20_000)).ok()
         };
         for (key, value, expected) in [
             ("until", "1h", Some(true)),
@@ -220,20 +220,20 @@ mod tests {
         ] {
             assert_eq!(is_meant(key, value), expected, "{key}={value}");
         }
-        assert!(super::is_meant(&Filters::default(), second(2), second(1)).unwrap());
+        assert!(super::matches_prune_filters(&Filters::default(), second(2), second(1)).unwrap());
     }
 
     #[test]
     fn names_are_forgotten_and_ids_are_not() {
-        let kept = kept_name(&ImageId(Digest::of(b"{}")));
+        let kept = cached_base_name(&ImageId(Digest::of(b"{}")));
         let listed = format!("<none>:<none>\n{kept}:latest\ndocker.io/library/alpine:latest\nquay.io/x:<none>\n");
-        assert_eq!(passing(&listed).collect::<Vec<_>>(), ["docker.io/library/alpine:latest"]);
+        assert_eq!(mutable_names(&listed).collect::<Vec<_>>(), ["docker.io/library/alpine:latest"]);
     }
 
     #[test]
     fn a_cache_leaves_room_on_a_full_disk() {
-        assert!(gives_way(9, 100, || 10));
-        assert!(!gives_way(9, 100, || 9));
-        assert!(!gives_way(10, 100, || unreachable!("nobody waits for it without need")));
+        assert!(should_evict(9, 100, || 10));
+        assert!(!should_evict(9, 100, || 9));
+        assert!(!should_evict(10, 100, || unreachable!("nobody waits for it without need")));
     }
 }

@@ -21,7 +21,7 @@ pub(super) fn run(command: &mut Command, wanted: Option<&OwnedFd>) -> io::Result
     let group = Pid::from_raw(program.id().cast_signed());
     thread::scope(|scope| {
         // Without a thread the program runs to its end, wanted or not.
-        thread::Builder::new().spawn_scoped(scope, || kill_unwanted(group, wanted.as_fd(), over.as_fd())).ok();
+        thread::Builder::new().spawn_scoped(scope, || kill_on_cancel(group, wanted.as_fd(), over.as_fd())).ok();
         // Do not reap yet, so that the pid cannot be reused while it may still be killed.
         while waitid(Id::Pid(group), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT) == Err(Errno::EINTR) {}
         drop(running);
@@ -30,7 +30,7 @@ pub(super) fn run(command: &mut Command, wanted: Option<&OwnedFd>) -> io::Result
 }
 
 /// Returns when one of the two is closed at its other end.
-fn kill_unwanted(group: Pid, wanted: BorrowedFd<'_>, over: BorrowedFd<'_>) {
+fn kill_on_cancel(group: Pid, wanted: BorrowedFd<'_>, over: BorrowedFd<'_>) {
     // poll(2) reports a hangup even if no events are requested.
     let mut ends = [wanted, over].map(|end| PollFd::new(end, PollFlags::empty()));
     while poll(&mut ends, PollTimeout::NONE) == Err(Errno::EINTR) {}

@@ -10,15 +10,15 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use crate::error::{Error, Result};
 
 /// The file. No program inherits it, so that no step of a build can.
-pub(super) struct Logins {
+pub(super) struct AuthFile {
     file: File,
     /// This process in /proc.
     process: PathBuf,
 }
 
-impl Logins {
+impl AuthFile {
     /// Holds `text` until it is dropped.
-    pub(super) fn hold(text: &str) -> Result<Self> {
+    pub(super) fn create(text: &str) -> Result<Self> {
         let own = Path::new("/proc/self");
         let make = || -> io::Result<Self> {
             let mut file = File::from(memfd_create(c"skep-logins", MFdFlags::MFD_CLOEXEC)?);
@@ -44,7 +44,7 @@ mod tests {
 
     #[test]
     fn another_program_reads_again_and_again_what_is_in_no_directory() {
-        let logins = Logins::hold("{}").unwrap();
+        let logins = AuthFile::create("{}").unwrap();
         assert_eq!(Command::new("cat").args([logins.path(), logins.path()]).output().unwrap().stdout, b"{}{}");
         assert_eq!(fs::metadata(logins.path()).unwrap().nlink(), 0);
     }

@@ -6,39 +6,39 @@ use std::path::{Path, PathBuf};
 use skep_runtime::Roots;
 use skep_runtime::oci::Containers;
 
-use super::remove;
+use super::remove_or_warn;
 use crate::error::{Error, Result};
 
 /// What skep is called where it is an OCI runtime and nothing else.
 const NAME: &str = "skep-oci";
 
 /// The containers of one build.
-pub(super) struct Steps {
+pub(super) struct StepContainers {
     state: PathBuf,
 }
 
-impl Steps {
+impl StepContainers {
     /// The containers of the build in `directory`. Like the containers, their state does not survive a reboot.
-    pub(super) fn of(roots: &Roots, directory: &Path) -> Self {
+    pub(super) fn for_build(roots: &Roots, directory: &Path) -> Self {
         Self { state: roots.run_root.join("builds").join(directory.file_name().unwrap_or_default()) }
     }
 
     /// The flags that make buildah use `program` as its OCI runtime. A symlink to it is created in `directory`.
-    pub(super) fn made_by(&self, program: &Path, directory: &Path) -> Result<[String; 2]> {
+    pub(super) fn runtime_flags(&self, program: &Path, directory: &Path) -> Result<[String; 2]> {
         let link = directory.join(NAME);
         symlink(program, &link).map_err(Error::file("create link", &link))?;
         Ok([format!("--runtime={}", link.display()), format!("--runtime-flag=root={}", self.state.display())])
     }
 
     /// Ends those that run still, as after a build that was killed.
-    pub(super) fn end(&self) {
+    pub(super) fn delete_all(&self) {
         let containers = Containers::new(self.state.clone());
         for step in containers.list().unwrap_or_default() {
             if let Err(error) = containers.delete(&step.id, true) {
                 tracing::warn!(container.id = step.id, %error, "cannot delete a step container of a finished build");
             }
         }
-        remove(&self.state);
+        remove_or_warn(&self.state);
     }
 }
 
@@ -51,7 +51,8 @@ mod tests {
     fn steps_are_run_by_the_program_under_the_name_of_its_other_command_line() {
         let directory = tempfile::tempdir().unwrap();
         let roots = Roots { run_root: "/run/skep".into(), ..Roots::default() };
-        let words = Steps::of(&roots, Path::new("/a/builds/x")).made_by(Path::new("/bin/skep"), directory.path());
+        let words = StepContainers::for_build(&roots, Path::new("/a/builds/x"))
+            .runtime_flags(Path::new("/bin/skep"), directory.path());
         let link = directory.path().join("skep-oci");
         let runtime = format!("--runtime={}", link.display());
         assert_eq!(words.unwrap(), [runtime, "--runtime-flag=root=/run/skep/builds/x".to_owned()]);

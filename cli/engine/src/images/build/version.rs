@@ -2,7 +2,7 @@
 
 use std::process::{Command, Stdio};
 
-use super::{BUILDAH, succeeded};
+use super::{BUILDAH, check_exit_status};
 use crate::ErrorKind;
 use crate::error::{Error, Result};
 
@@ -15,7 +15,7 @@ impl Version {
         let output = Command::new(BUILDAH).arg("--version").stdin(Stdio::null()).output();
         let text =
             output.as_ref().map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-        succeeded("version check", output.map(|output| output.status))?;
+        check_exit_status("version check", output.map(|output| output.status))?;
         let unknown = || format!("cannot find the version in the output of `buildah --version`: {text:?}");
         Self::parse(&text).ok_or_else(|| Error::new(ErrorKind::NotSupported, unknown()))
     }

@@ -35,9 +35,9 @@ fn message(service: Service, tasks: Vec<Task>) -> WatchServiceResponse {
     WatchServiceResponse { service: Some(service), tasks, ..WatchServiceResponse::default() }
 }
 
-fn seen(message: WatchServiceResponse) -> Seen {
-    let mut seen = Seen::default();
-    seen.take(message);
+fn seen(message: WatchServiceResponse) -> ServiceSnapshot {
+    let mut seen = ServiceSnapshot::default();
+    seen.apply(message);
     seen
 }
 
@@ -97,12 +97,12 @@ fn what_is_told_in_parts_comes_to_the_same() {
         ..message(service(2), tasks)
     };
     let mut seen = seen(message(service(2), vec![task(1, TaskState::Running, 7), task(2, TaskState::Starting, 7)]));
-    let states = |seen: &Seen| seen.tasks.values().map(|task| task.state()).collect::<Vec<_>>();
-    seen.take(part(vec![task(2, TaskState::Running, 7)], &[]));
+    let states = |seen: &ServiceSnapshot| seen.tasks.values().map(|task| task.state()).collect::<Vec<_>>();
+    seen.apply(part(vec![task(2, TaskState::Running, 7)], &[]));
     assert_eq!(states(&seen), [TaskState::Running; 2]);
-    seen.take(part(vec![task(3, TaskState::Starting, 7)], &["t1"]));
+    seen.apply(part(vec![task(3, TaskState::Starting, 7)], &["t1"]));
     assert_eq!(states(&seen), [TaskState::Running, TaskState::Starting]);
-    seen.take(message(service(2), vec![]));
+    seen.apply(message(service(2), vec![]));
     assert!(states(&seen).is_empty(), "an earlier release tells all each time");
 }
 
@@ -204,10 +204,10 @@ async fn the_stream_ends_when_the_service_has_converged() {
     let update = UpdateConfig { monitor_ns: Some(1), ..UpdateConfig::default() };
     brief.spec.get_or_insert_default().update = Some(update);
     let running = message(brief, vec![task(1, TaskState::Running, 7)]);
-    let mut follower = Follower {
+    let mut follower = ProgressStream {
         service: "s".to_owned(),
         watched: stream::once(async { Ok(running) }).chain(stream::pending()).boxed(),
-        newest: Seen::default(),
+        newest: ServiceSnapshot::default(),
         is_told: false,
         tick: interval(TICK),
         convergence: Convergence::default(),
@@ -224,10 +224,10 @@ async fn the_stream_ends_when_the_service_has_converged() {
 
 #[tokio::test]
 async fn a_manager_that_goes_away_is_an_error() {
-    let mut follower = Follower {
+    let mut follower = ProgressStream {
         service: "s".to_owned(),
         watched: stream::empty().boxed(),
-        newest: Seen::default(),
+        newest: ServiceSnapshot::default(),
         is_told: false,
         tick: interval(TICK),
         convergence: Convergence::default(),

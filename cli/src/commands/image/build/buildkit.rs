@@ -13,7 +13,7 @@ use crate::args::build::Build;
 use crate::context::{self, Node};
 use crate::failure::Failure;
 use crate::format::archive;
-use crate::format::build::BuildProgress;
+use crate::format::build::BuildDisplay;
 use crate::parse::{build as parse, env};
 
 /// The variable with the BuildKit address, which Docker uses too.
@@ -22,13 +22,13 @@ pub(super) const HOST: &str = "BUILDKIT_HOST";
 const CERTIFICATES: &str = "BUILDKIT_TLSDIR";
 const SERVER_NAME: &str = "BUILDKIT_TLSSERVERNAME";
 /// How often the progress display is redrawn.
-const REFRESH: Duration = Duration::from_millis(100);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// The exit code after Ctrl+C.
 const INTERRUPTED: i32 = 130;
 
 /// The BuildKit daemon that the environment configures, if any.
 pub(crate) fn server() -> Option<BuildKit> {
-    let variable = |name| env::of_process(name).filter(|value| !value.is_empty());
+    let variable = |name| env::process_variable(name).filter(|value| !value.is_empty());
     Some(BuildKit {
         address: variable(HOST)?,
         certificates: variable(CERTIFICATES).map(PathBuf::from),
@@ -52,7 +52,7 @@ pub(super) fn build(
         }
         request.options.push((name.to_owned(), attributes));
     }
-    let work = |output, target| attend(node, progress, server, request, session(args, output, target)?);
+    let work = |output, target| run_with_progress(node, progress, server, request, session(args, output, target)?);
     let kind = output.kind.clone();
     match (kind.as_str(), destination) {
         ("docker", None) => work(output, BuildTarget::Images),
@@ -94,8 +94,8 @@ fn output(args: &Build) -> Result<(BuildPlace, Option<String>)> {
 
 fn session(args: &Build, output: BuildPlace, target: BuildTarget) -> Result<BuildSession> {
     let wrong = |error: String| anyhow!(error);
-    let secrets = args.secret.iter().map(|text| parse::secret(text, env::of_process));
-    let agents = args.ssh.iter().map(|text| parse::agent(text, env::of_process));
+    let secrets = args.secret.iter().map(|text| parse::secret(text, env::process_variable));
+    let agents = args.ssh.iter().map(|text| parse::ssh_agent(text, env::process_variable));
     let agents: Vec<(String, PathBuf)> = agents.collect::<Result<_, _>>().map_err(wrong)?;
     for (_, socket) in &agents {
         if !socket.metadata().is_ok_and(|found| found.file_type().is_socket()) {
@@ -119,16 +119,16 @@ fn session(args: &Build, output: BuildPlace, target: BuildTarget) -> Result<Buil
 }
 
 /// Runs a build and shows its progress until it ends or the user interrupts it.
-fn attend(
+fn run_with_progress(
     node: &Node,
     progress: &str,
     server: &BuildKit,
     request: BuildImage,
     session: BuildSession,
 ) -> Result<BuildResult> {
-    let progress = BuildProgress::new(if request.quiet { "quiet" } else { progress })?;
+    let progress = BuildDisplay::new(if request.quiet { "quiet" } else { progress })?;
     let built = context::block_on(async {
-        let hear = |news| progress.hear(news);
+        let hear = |news| progress.record(news);
         let mut building = pin!(node.engine().build_with_buildkit(server, request, session, &hear));
         let mut interrupt = pin!(tokio::signal::ctrl_c());
         loop {
@@ -139,7 +139,7 @@ fn attend(
                     let message = "the build was canceled".to_owned();
                     return Err(Failure { message, code: INTERRUPTED }.into());
                 }
-                () = tokio::time::sleep(REFRESH) => progress.refresh(),
+                () = tokio::time::sleep(REFRESH_INTERVAL) => progress.refresh(),
             }
         }
     });
