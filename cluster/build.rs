@@ -1,6 +1,10 @@
 //! Compiles the protobuf files without protoc, and generates the table of the release that introduced each field of the
 //! swarm's state.
-#![allow(clippy::disallowed_methods, reason = "cargo tells a build in its environment where to write")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "Cargo passes the output directory to build scripts in an environment \
+                         variable"
+)]
 
 use std::collections::BTreeMap;
 use std::error::Error;

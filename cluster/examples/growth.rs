@@ -3,7 +3,7 @@
 //! `growth [NODES]...`, from 2, each with 100 tasks per node. Everything runs in one thread and in virtual time: the
 //! control API, the store, the reconcilers, the dispatcher's tables, and simulated nodes. One service in ten has a
 //! network of its own, as does the small one. Times are CPU times.
-#![allow(clippy::disallowed_methods, reason = "a program of its own")]
+#![allow(clippy::disallowed_methods, reason = "a standalone program, not library code")]
 
 use std::process::ExitCode;
 use std::time::Duration;

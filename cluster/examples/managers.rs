@@ -3,7 +3,7 @@
 //!
 //! `managers [SEED] [COUNT]`. Runs COUNT simulations, starting with SEED; the same seed gives the same run. For a
 //! single run, the managers' log is shown as RUST_LOG selects.
-#![allow(clippy::disallowed_methods, reason = "a program of its own")]
+#![allow(clippy::disallowed_methods, reason = "a standalone program, not library code")]
 
 use std::process::{Command, ExitCode};
 use std::sync::atomic::{AtomicU64, Ordering};

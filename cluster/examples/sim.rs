@@ -4,7 +4,7 @@
 //! `sim [NODES] [TASKS] [SEED] [ROUNDS]`. The same arguments give the same run; a round is a second of simulated time.
 //! It stops with a message at the first address or port that is allocated twice, or state that regresses, and fails if
 //! the swarm has not converged an hour after the faults have ended.
-#![allow(clippy::disallowed_methods, reason = "a program of its own")]
+#![allow(clippy::disallowed_methods, reason = "a standalone program, not library code")]
 
 use std::process::ExitCode;
 use std::time::Instant;

@@ -16,7 +16,7 @@ use crate::store::View;
 
 const MAGIC: &[u8; 8] = b"SKEPSNP1";
 
-/// What a file says of the state in it.
+/// The unencrypted metadata of a snapshot file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Description {

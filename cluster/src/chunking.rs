@@ -69,7 +69,7 @@ pub(crate) fn page_of_tasks<'a>(
     ListTasksResponse { more: told.len() < left.len(), tasks: told }
 }
 
-/// Each of the answers in parts.
+/// Splits each response into chunks.
 pub(crate) fn split_responses<T: Chunked>(answers: ResponseStream<T>) -> ResponseStream<T> {
     answers.map_ok(|answer| stream::iter(into_chunks(answer).into_iter().map(Ok::<T, Error>))).try_flatten().boxed()
 }

@@ -56,7 +56,7 @@ pub(crate) const REQUEST_BYTES_MAX: usize = 8 << 20;
 /// Answers that go on until the agent ends them, or the stream is dropped.
 pub type Answers<T> = BoxStream<'static, Result<T, Error>>;
 
-/// Why the agent cannot be asked.
+/// Why the agent cannot be reached.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// No agent runs: the node is in no swarm, or its agent was killed.

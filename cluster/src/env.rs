@@ -252,7 +252,11 @@ mod by_hand {
 
     impl ManualClock {
         /// Stands at so many nanoseconds since the epoch.
-        #[expect(clippy::disallowed_methods, reason = "no moment is made from nothing; only what passes since is told")]
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "an Instant can only be created from the system clock; only \
+                         elapsed time is exposed"
+        )]
         pub(crate) fn starting_at(time_ns: u64) -> Self {
             let hands = ManualTime { wall: UNIX_EPOCH + Duration::from_nanos(time_ns), passed: Duration::ZERO };
             Self { hands: Arc::new(watch::Sender::new(hands)), base: Instant::now() }

@@ -100,7 +100,7 @@ impl From<Status> for Error {
     }
 }
 
-/// What a node is told that was removed.
+/// The error message for a node that was removed.
 pub(crate) fn node_removed_message(node_id: &str) -> String {
     format!(
         "node {node_id} was removed from the swarm: run \"skep swarm leave --force\" there, and join it again if it is to come \

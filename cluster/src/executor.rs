@@ -193,7 +193,7 @@ pub type CannotOpen = TunnelOpenError;
 /// One machine, as the agent uses it.
 #[async_trait]
 pub trait Executor: Send + Sync + 'static {
-    /// What the node tells the managers about itself; overlays' packets come to it at `data_path_addr`.
+    /// Describes the node to the managers; overlay packets arrive at `data_path_addr`.
     async fn describe(&self, data_path_addr: &str) -> Result<NodeDescription, ExecutorError>;
 
     /// Makes the data plane as described. Called again with every change, never concurrently. Idempotent. Every ten seconds it
@@ -202,7 +202,7 @@ pub trait Executor: Send + Sync + 'static {
     /// A network that cannot be made stops no other: it is told in the result. An error concerns all of them.
     async fn configure_network(&self, network: &NodeNetwork) -> Result<NetworkConfigResult, ExecutorError>;
 
-    /// What is in the way of the swarm's networks here. It may change at any time, and is told with the next heartbeat.
+    /// Problems with the swarm's networks on this host. May change at any time; sent with the next heartbeat.
     async fn network_report(&self) -> NetworkReport {
         NetworkReport::default()
     }
@@ -279,7 +279,7 @@ pub trait Controller: Send + Sync {
         Ok(())
     }
 
-    /// Has the running container stop by itself after so long, whatever has become of the agent, unless this is said again.
+    /// Makes the running container stop after `left`, even without the agent, unless the lease is renewed.
     async fn lease(&self, left: Duration) -> Result<(), ExecutorError>;
 
     /// Changes what the files of a running container hold, in the same order, and sends its program the signal of each that
@@ -299,7 +299,7 @@ pub trait Controller: Send + Sync {
         Ok(())
     }
 
-    /// Returns at the next change of what [`Controller::observe`] tells (exit, health). May return early.
+    /// Returns at the next change of what [`Controller::observe`] reports (exit, health). May return early.
     async fn changed(&self);
 
     /// Runs the `pre_stop` hooks, sends the stop signal, waits for the grace period, then kills. Returns when the

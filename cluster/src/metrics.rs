@@ -17,7 +17,7 @@ use crate::executor::Usage;
 /// A label with its value.
 type Label = [(&'static str, String); 1];
 type IntGauge = Gauge<u64, AtomicU64>;
-/// One of the numbers that are told of a service.
+/// Reads one metric of a service.
 type UsageGetter = fn(&ServiceUsage) -> u64;
 
 /// Histogram bucket bounds, in seconds.

@@ -11,7 +11,7 @@ use crate::env::Clock;
 /// How long a client gets to receive the reason why its stream ends. A slower one only loses the stream.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 
-/// Running tasks. They are told to end by whatever token they watch; [`StreamTasks::stop`] waits for it.
+/// The running stream tasks. Each ends when its own token is cancelled; [`StreamTasks::stop`] waits for that.
 #[derive(Debug)]
 pub(crate) struct StreamTasks {
     running: Mutex<JoinSet<()>>,

@@ -126,7 +126,7 @@ impl Timing {
         self.scale(60_000)
     }
 
-    /// How long an agent without a swarm waits to be told to make or join one.
+    /// How long an agent without a swarm waits for a request to create or join one.
     pub(crate) fn idle_exit_timeout(self) -> Duration {
         self.scale(15_000)
     }

@@ -150,7 +150,7 @@ async fn relay_both_ways<F: Future<Output = ()> + Send>(
         over = receive_messages(parts, queue, &window, signalled) => over,
     };
     over?;
-    // The other side has said everything, and that is still to be written.
+    // The other side has sent all its data, which still has to be written.
     let forgotten = async {
         sender.closed().await;
         patience.await;
@@ -211,7 +211,7 @@ async fn send(mut reader: impl AsyncRead + Unpin, sender: &mpsc::Sender<TunnelPa
     }
 }
 
-/// Writes what has come, and tells the other side that it was taken.
+/// Writes received data locally, and acknowledges it to the other side.
 async fn write_remote_data(
     mut writer: impl AsyncWrite + Unpin,
     mut queued: mpsc::UnboundedReceiver<Vec<u8>>,
@@ -269,7 +269,7 @@ async fn receive_messages<F: Future<Output = ()> + Send>(
             Some(Part::Taken(count)) => window.acknowledge(count),
             Some(Part::Signal(number)) => signalled(number).await,
             Some(Part::Failed(failed)) => return Err(Error::conflict(failed.message)),
-            // What a newer release may say.
+            // A message type from a newer release.
             _ => {}
         }
     }

@@ -84,7 +84,7 @@ pub enum Scheme {
     HttpsUnverified,
 }
 
-/// One place to ask for a repository.
+/// One endpoint that may serve a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     /// Name and port that are connected to, followed by the base path if a mirror's URL has one.
@@ -95,7 +95,7 @@ pub struct Endpoint {
     pub repository: String,
     /// How to talk to it.
     pub scheme: Scheme,
-    /// Whether it is a mirror of the real place.
+    /// Whether it is a mirror of the upstream registry.
     pub is_mirror: bool,
 }
 
@@ -275,7 +275,7 @@ impl Registries {
         endpoints_for_location(registry, insecure || self.docker.is_insecure(registry), false)
     }
 
-    /// Where to ask for an image, in order: mirrors, then the place itself.
+    /// The endpoints to try for an image, in order: mirrors, then the registry itself.
     ///
     /// # Errors
     /// If the registry is blocked.

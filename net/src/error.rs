@@ -118,7 +118,7 @@ pub enum Error {
         mac: crate::model::ids::MacAddress,
         /// The network's name.
         network: String,
-        /// The name of who has it.
+        /// The name of the container that has it.
         container: String,
     },
     /// An intent contradicts itself.
@@ -137,7 +137,7 @@ pub enum Error {
     EncryptionUnsupported {
         /// The overlay's name.
         name: String,
-        /// What the kernel said.
+        /// The kernel's error.
         source: io::Error,
     },
     /// The overlay is not part of this node's applied intent.
@@ -153,7 +153,7 @@ pub enum Error {
         host_ip: IpAddr,
         /// Port asked for.
         port: u16,
-        /// Who has it.
+        /// The current owner of the port.
         owner: String,
     },
     /// A program outside of skep listens on the port.
@@ -200,7 +200,7 @@ pub enum Error {
     Uplink {
         /// Its name.
         program: &'static str,
-        /// What it says.
+        /// The helper's error message.
         reason: String,
     },
     /// The host has no such address.
@@ -254,7 +254,7 @@ pub enum Error {
     VxlanPortTaken {
         /// The port.
         port: u16,
-        /// Who has it, in words.
+        /// A description of the port's owner.
         owner: String,
         /// The refusal.
         #[source]
@@ -269,7 +269,7 @@ pub enum Error {
     VxlanIdentifierTaken {
         /// The identifier.
         vni: u32,
-        /// Who has it, in words.
+        /// A description of the identifier's owner.
         owner: String,
         /// The refusal.
         #[source]

@@ -142,7 +142,7 @@ pub enum Error {
         #[source]
         source: io::Error,
     },
-    /// The shim is there, and says nothing.
+    /// The shim is running but does not respond.
     #[error("the shim of container {0} does not answer: end it with `skep kill {0}`, then start it again")]
     ShimHangs(String),
     /// The shim refused.

@@ -22,9 +22,9 @@ pub(crate) enum Channel {
 /// How outputs are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Framing {
-    /// As they are: a terminal has one output.
+    /// Unframed: a terminal has a single output stream.
     Raw,
-    /// Each piece with its header.
+    /// Each chunk has a header.
     Multiplexed,
 }
 

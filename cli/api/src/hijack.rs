@@ -32,7 +32,7 @@ pub(crate) type ClientReader = Box<dyn AsyncRead + Send + Unpin>;
 /// The write half of a hijacked connection.
 type ClientWriter = Box<dyn AsyncWrite + Send + Unpin>;
 
-/// A request that becomes a connection to a program.
+/// A request whose connection is taken over for a process's input and output.
 pub(crate) struct Hijack {
     asks_for_upgrade: bool,
 }
@@ -67,8 +67,9 @@ impl Hijack {
         Ok((Self { asks_for_upgrade }, T::from_request(request, &()).await?))
     }
 
-    /// Answers, and connects. `session` is given what the client types; the result is what the client gets, whose end is the
-    /// end of the connection. Dropping it, because the client has hung up, ends the session.
+    /// Responds and hijacks the connection. `session` receives the client's input and returns the output stream; the
+    /// connection closes when that stream ends. If the client disconnects, the stream is dropped, which ends the
+    /// session.
     #[allow(clippy::disallowed_methods, reason = "it ends with its connection, for which the server waits")]
     pub(crate) fn connect<S>(
         self,
@@ -118,7 +119,7 @@ async fn send_response_head(head: &str, shown: &mut ClientWriter, local: Option<
         if let Some(room) = &room
             && timeout(HEAD_READ_TIMEOUT, room.writable()).await.is_ok()
         {
-            // So that tokio forgets it, and waits for the next.
+            // Clear tokio's cached readiness, so that it waits for the next event.
             room.try_io(Interest::WRITABLE, || Err::<(), _>(io::ErrorKind::WouldBlock.into())).ok();
         }
     };
@@ -139,7 +140,7 @@ where
     S: Stream<Item = io::Result<Bytes>> + Unpin,
 {
     loop {
-        // Cancel safe: a piece is taken as a whole, or left.
+        // Cancel safe: a chunk is either received whole or stays in the stream.
         match timeout(look_again, pieces.next()).await {
             Ok(Some(piece)) => shown.write_all(&piece?).await?,
             Ok(None) => return shown.shutdown().await,

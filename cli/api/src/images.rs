@@ -137,7 +137,7 @@ struct PlatformParams {
     platform: Option<String>,
 }
 
-/// A platform as clients write it since API 1.46: a JSON object. Returned as the command line has it.
+/// Parses a platform in the JSON form used since API 1.46, and returns it in command-line form.
 fn parse_platform_json(text: Option<&str>) -> Result<Option<String>> {
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(None) };
     let invalid = |error| Failure::bad_request(format!("failed to parse platform: {error}"));
@@ -146,7 +146,7 @@ fn parse_platform_json(text: Option<&str>) -> Result<Option<String>> {
     Ok(Some(platform.to_string()))
 }
 
-/// The one platform among those that a request names.
+/// Parses the platforms of a request, of which there may be at most one.
 fn parse_single_platform(named: &[String]) -> Result<Option<String>> {
     match named {
         [] => Ok(None),

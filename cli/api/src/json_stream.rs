@@ -4,7 +4,7 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use bytes::Bytes;
 use serde::Serialize;
 
-/// What an object of a sequence begins with (RFC 7464).
+/// The record separator that starts each object of a JSON sequence (RFC 7464).
 const SEPARATOR: u8 = 0x1e;
 
 /// The type of such a stream.
@@ -14,9 +14,9 @@ pub(crate) struct JsonStreamFormat(&'static str);
 impl JsonStreamFormat {
     /// One object per line, under the legacy content type.
     pub(crate) const JSON: Self = Self("application/json");
-    /// A line each.
+    /// One object per line.
     pub(crate) const LINES: Self = Self("application/jsonl");
-    /// The same by another name.
+    /// The same format under another content type.
     pub(crate) const DELIMITED: Self = Self("application/x-ndjson");
     const SEQUENCE: Self = Self("application/json-seq");
 

@@ -8,7 +8,8 @@
 //! `version` and `answer`; streaming is in `transfer`, `records`, `frames` and `hijack`.
 //!
 //! Invariants:
-//! - **Nothing is done here that the engine could do**: a handler reads a request, asks the engine, and writes the answer.
+//! - **Nothing is done here that the engine could do**: a handler parses a request, calls the engine, and writes the
+//!   response.
 //! - An unsupported option is rejected by name, never ignored.
 //! - A client that is slow, disconnects or never finishes a request uses bounded memory and leaks nothing.
 //! - The API reaches no file that the command line would not.
@@ -46,7 +47,7 @@ use skep_image::Environment;
 /// State shared by all request handlers.
 #[derive(Debug, Clone)]
 pub struct Node {
-    /// The use cases.
+    /// The engine that performs the operations.
     pub engine: Engine,
     /// The agent binary to start when a request creates or joins a swarm.
     pub program: AgentProgram,

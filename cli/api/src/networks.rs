@@ -39,7 +39,7 @@ async fn list(
     let mut networks = listed.networks;
     if version < Version(28) {
         for network in &mut networks {
-            // One that was removed meanwhile stays as it was.
+            // A network that was removed meanwhile keeps its list entry.
             if let Ok(whole) = node.engine.inspect_network(&network.id).await {
                 *network = whole;
             }

@@ -80,7 +80,7 @@ pub(crate) fn parse_filters(text: Option<&str>) -> Result<Filters> {
     }
 }
 
-/// The `filters` of a request that is narrowed by nothing else.
+/// The `filters` parameter of a request that has no other parameters.
 pub(crate) struct FiltersParam(pub(crate) Filters);
 
 impl<S: Send + Sync> FromRequestParts<S> for FiltersParam {

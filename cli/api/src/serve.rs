@@ -46,7 +46,7 @@ use crate::transfer::{ActivityCounts, PRESENT};
 use crate::version::Version;
 use crate::{Node, version};
 
-/// Connections of one socket at the same time; others wait until one is closed.
+/// Maximum concurrent connections per socket; further clients wait until one is closed.
 const CONNECTIONS_MAX: usize = 16 << 10;
 /// Time limit for sending request headers, and for idling between two requests.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(60);
@@ -87,7 +87,7 @@ pub enum TcpClients {
 /// Access control and idle timeout of the server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServeOptions {
-    /// The group of unix sockets that are made here; their owner's, if none is named.
+    /// The group of the Unix sockets created here; defaults to the owner's group.
     pub group: Option<u32>,
     /// Their mode.
     pub mode: u32,
@@ -199,7 +199,7 @@ async fn run_server(
     }
     drop(doors);
     server.stopping.cancel();
-    // What does not end by itself ends with the runtime.
+    // Connections that do not finish in time are dropped with the runtime.
     tokio::time::timeout(SHUTDOWN_GRACE, present.wait_for(|present| present.guests == 0)).await.ok();
     Ok(())
 }
@@ -285,10 +285,10 @@ impl Server {
             service_fn(move |request| PRESENT.scope(present.clone(), handle_request(router.clone(), manners, request)));
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
-        // Scripts look for names as docker writes them.
+        // Scripts match header names in Docker's capitalization.
         http.title_case_headers(true);
         let mut conversation = http.serve_connection(TokioIo::new(connection), service).with_upgrades();
-        // Cancel safe: the conversation goes on below.
+        // Cancel safe: the connection future is polled again below.
         let ended = match self.stopping.run_until_cancelled(&mut conversation).await {
             Some(ended) => ended,
             None => {

@@ -24,11 +24,11 @@ use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use crate::failure::{Failure, Result};
 
-/// Bytes that are passed on at once.
+/// Maximum size of one chunk.
 const CHUNK_SIZE: usize = 64 << 10;
-/// Pieces that wait for the client.
+/// Number of chunks queued for the client.
 const CHUNK_QUEUE_LEN: usize = 4;
-/// How long a client may send or take nothing in the middle of an archive: a thread waits for it.
+/// How long a client may stall in the middle of an archive while a thread waits for it.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Maximum number of concurrent archive transfers. Each holds a blocking thread for as long as its client likes, and a
@@ -63,7 +63,7 @@ impl ActivityGuard {
         Self::increment(|present| &mut present.guests)
     }
 
-    /// A program in a container.
+    /// Counts an exec process as activity.
     pub(crate) fn for_exec() -> Self {
         Self::increment(|present| &mut present.programs)
     }
@@ -126,7 +126,7 @@ async fn stream_response_with_timeout<E: Into<Failure> + Send + 'static>(
         done.and_then(|()| flushed.map_err(|error| Failure::bad_request(error.to_string())))
     });
     let Some(first) = pieces.recv().await else {
-        // The work ends with what went wrong, if anything did.
+        // The work wrote nothing; return its error, if any.
         working.await.unwrap_or_else(|_| Err(skep_engine::ErrorKind::Internal.into()))?;
         return Ok(response_with_type(content_type, Body::empty()));
     };
@@ -205,9 +205,10 @@ fn with_stall_timeout(bytes: BodyDataStream, patience: Duration) -> impl Stream<
     stream::unfold((bytes, patience), async |(mut bytes, patience)| {
         let piece = match timeout(patience, bytes.next()).await {
             Ok(piece) => piece?.map_err(io::Error::other),
-            Err(_) => {
-                Err(io::Error::new(io::ErrorKind::TimedOut, "the client has stopped in the middle of an archive"))
-            }
+            Err(_) => Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "timed out reading the archive: the client stopped sending it",
+            )),
         };
         Some((piece, (bytes, patience)))
     })

@@ -15,10 +15,10 @@ use crate::failure::{Failure, Result};
 pub(crate) struct Version(pub(crate) u16);
 
 impl Version {
-    /// The oldest that is answered, as docker 25 has it; older clients ask for nothing else.
+    /// The oldest supported version, as in Docker 25; older clients request exactly this one.
     pub(crate) const OLDEST: Self = Self(24);
 
-    /// The newest, as docker 29 has it.
+    /// The newest supported version, as in Docker 29.
     pub(crate) const NEWEST: Self = Self(55);
 }
 
@@ -45,7 +45,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Version {
     }
 }
 
-/// Takes the version off the address, and notes it for the handlers.
+/// Strips the version from the request path and stores it for the handlers.
 ///
 /// # Errors
 /// The version is too old or too new; the messages are Docker's.

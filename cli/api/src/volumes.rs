@@ -1,4 +1,4 @@
-//! `/volumes`.
+//! Handlers that list, inspect, create, remove and prune volumes.
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -39,7 +39,7 @@ async fn create(
     Ok((StatusCode::CREATED, Json(volume)))
 }
 
-/// Docker has it for cluster volumes alone.
+/// Docker supports updates only for cluster volumes.
 async fn update(Path(name): Path<String>) -> Failure {
     let words = format!(
         "volume {name} cannot be updated: skep does not support Container Storage Interface (CSI) \

@@ -59,7 +59,7 @@ pub enum Error {
     /// The swarm agent cannot be reached.
     #[error(transparent)]
     Agent(#[from] skep_cluster::client::ClientError),
-    /// The swarm refused.
+    /// The swarm rejected the request.
     #[error(transparent)]
     Swarm(#[from] skep_cluster::Error),
     /// This node's agent ended.
@@ -68,7 +68,7 @@ pub enum Error {
     /// The kernel's notifications about containers failed.
     #[error("cannot watch containers")]
     Watch(#[source] std::io::Error),
-    /// A registry did not take the credentials.
+    /// A registry rejected the credentials.
     #[error(transparent)]
     Login(#[from] skep_image::AuthError),
     /// A resource limit is invalid.
@@ -81,7 +81,7 @@ pub enum Error {
         action: &'static str,
         /// The file.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying I/O error.
         #[source]
         source: std::io::Error,
     },
@@ -94,26 +94,26 @@ pub enum Error {
         #[source]
         source: Box<Error>,
     },
-    /// The node of a task could not do what was asked of its container.
+    /// An operation on a task's container failed on the task's node.
     #[error("{message}")]
     InTask {
-        /// In docker's words.
+        /// The message, in Docker's wording.
         message: String,
         /// Docker's exit code.
         exit_code: i32,
     },
-    /// Something that the engine itself found out.
+    /// An error detected by the engine itself.
     #[error("{message}")]
     Failed {
         /// What kind of failure it is.
         kind: ErrorKind,
-        /// In docker's words.
+        /// The message, in Docker's wording.
         message: String,
     },
 }
 
 impl Error {
-    /// A failure of that kind, in these words.
+    /// Creates an error with this kind and message.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self::Failed { kind, message: message.into() }
     }
@@ -193,7 +193,7 @@ impl Error {
         }
     }
 
-    /// The status with which an HTTP API answers.
+    /// The HTTP status for this error.
     pub fn http_status(&self) -> u16 {
         self.kind().http_status()
     }

@@ -14,18 +14,18 @@ use tonic::{Request, Response, Status, Streaming};
 use super::parts::{response_stream, stream_reader, to_grpc_status};
 use skep_base::error::{Error, Result};
 
-/// What an agent is called that a step does not name.
+/// The agent ID used when a step names none.
 const DEFAULT: &str = "default";
 /// Which agent a connection is for.
 const ID: &str = "buildkit.ssh.id";
-/// Questions of the agents' protocol (draft-miller-ssh-agent): which keys there are, and for a signature.
+/// The allowed requests of the agent protocol (draft-miller-ssh-agent): list keys, and sign.
 const ALLOWED_REQUESTS: [u8; 2] = [11, 13];
-/// The answer to all others: a failure.
+/// The failure response to all other requests.
 const FAILURE_RESPONSE: [u8; 5] = [0, 0, 0, 1, 5];
-/// As OpenSSH's agent has it.
+/// The same limit as in OpenSSH's agent.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
 
-/// Sockets of agents, by the names that steps have for them.
+/// Agent socket paths, by the ID that build steps use.
 #[derive(Debug)]
 pub(crate) struct Agents(pub BTreeMap<String, PathBuf>);
 

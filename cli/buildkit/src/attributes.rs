@@ -32,10 +32,10 @@ const OPTIONS: [&str; 12] = [
 /// Docker's `type=KIND,KEY=VALUE`: where a build's result or its cache goes, or comes from.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct BuildPlace {
-    /// What it is.
+    /// The `type` value.
     #[serde(rename = "Type")]
     pub kind: String,
-    /// What belongs to it.
+    /// The other key-value pairs.
     #[serde(rename = "Attrs")]
     pub attributes: BTreeMap<String, String>,
 }
@@ -51,7 +51,7 @@ pub(crate) fn solve_request(
     let mut attributes = frontend_attributes(request)?;
     attributes.extend(inputs);
     if !from.is_empty() {
-        // The frontend does not get to see what the builder is told.
+        // The frontend does not see the cache options of the solve request.
         attributes.insert("cache-imports".to_owned(), serde_json::to_string(from).unwrap_or_default());
     }
     let mut details: HashMap<String, String> = output.attributes.clone().into_iter().collect();
@@ -61,7 +61,7 @@ pub(crate) fn solve_request(
     }
     let entitlements = request.values("network").filter(|network| *network == "host");
     Ok(SolveRequest {
-        // Releases before 0.13 know the one, later ones the other.
+        // Releases before 0.13 read the deprecated fields; later ones read `exporters`.
         exporter_deprecated: output.kind.clone(),
         exporter_attrs_deprecated: details.clone(),
         exporters: vec![Exporter { r#type: output.kind.clone(), attrs: details }],

@@ -16,10 +16,10 @@ use skep_base::error::{Error, Result};
 
 /// The only xattr that is sent: file capabilities. All others are specific to this host.
 const CAPABILITY: &str = "security.capability";
-/// Go's bits for what holds nothing: directories, links, devices and pipes.
+/// Go's mode bits for entries without content: directories, symlinks, devices and pipes.
 const NON_REGULAR_MODE_BITS: u32 = 1 << 31 | 1 << 27 | 1 << 26 | 1 << 25;
 
-/// Where files are that BuildKit may ask for.
+/// A source of files that BuildKit may request.
 #[derive(Debug, Clone)]
 pub(crate) enum Directory {
     /// On this machine.
@@ -29,7 +29,7 @@ pub(crate) enum Directory {
 }
 
 impl Directory {
-    /// Its files as they are described to BuildKit, a directory before what is in it.
+    /// Lists the files in BuildKit's format, each directory before its contents.
     pub(crate) fn list(&self, wanted: &FileFilter) -> Result<Vec<Stat>> {
         let root = match self {
             Self::Here(root) => root,
@@ -49,7 +49,7 @@ impl Directory {
         Ok(walk.found)
     }
 
-    /// What a file holds.
+    /// Opens a file for reading.
     pub(crate) fn open(&self, name: &str) -> Result<Box<dyn Read + Send>> {
         match self {
             Self::Here(root) => {
@@ -63,17 +63,17 @@ impl Directory {
     }
 }
 
-/// Whether something that was listed has content to be asked for.
+/// Whether a listed entry has content that can be requested.
 pub(crate) fn is_file(listed: &Stat) -> bool {
     listed.mode & NON_REGULAR_MODE_BITS == 0
 }
 
-/// Which files are asked for.
+/// Selects the requested files.
 #[derive(Debug, Default)]
 pub(crate) struct FileFilter {
-    /// Unless it is all of them.
+    /// Include patterns; `None` includes everything.
     pub only: Option<Patterns>,
-    /// Less these.
+    /// Exclude patterns.
     pub left_out: Patterns,
 }
 
@@ -93,7 +93,7 @@ struct Walk<'a> {
     wanted: &'a FileFilter,
     /// The directories on the way that are sent only if something in them is.
     above: Vec<(String, Metadata)>,
-    /// What a file with several names was called first.
+    /// The first path seen for each hard-linked file.
     names: HashMap<(u64, u64), String>,
     found: Vec<Stat>,
 }

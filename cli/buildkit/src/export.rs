@@ -20,20 +20,20 @@ use crate::ImageLoader;
 use skep_base::blocking::run_blocking;
 use skep_base::error::{Error, Result};
 
-/// Where what a build has made goes.
+/// The destination of a build result.
 #[derive(Debug)]
 pub enum BuildTarget {
-    /// To this machine's images.
+    /// The local image store.
     Images,
     /// Into a file, as the archive that it is.
     Archive(File),
     /// Its files, into a directory.
     Directory(PathBuf),
-    /// Where BuildKit itself brings it: to a registry, or nowhere.
+    /// Handled by BuildKit itself: pushed to a registry, or discarded.
     Elsewhere,
 }
 
-/// Takes what a build has made, once.
+/// Receives a build result, once.
 #[derive(Debug)]
 pub(crate) struct Export {
     loader: Arc<dyn ImageLoader>,
@@ -48,7 +48,7 @@ impl Export {
         Self { loader, target: Mutex::new(target), names, image: Mutex::default() }
     }
 
-    /// The image that was made, if it came to this machine's.
+    /// The built image, if it was loaded into the local store.
     pub(crate) fn image(&self) -> Option<ImageId> {
         *self.image.lock().unwrap_or_else(PoisonError::into_inner)
     }

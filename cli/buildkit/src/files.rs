@@ -22,7 +22,7 @@ use super::patterns::Patterns;
 use skep_base::blocking::run_blocking;
 use skep_base::error::{Error, Result};
 
-/// The directories that a build may see, by the names that it has for them.
+/// The directories that a build may read, by name.
 #[derive(Debug)]
 pub(crate) struct Files(pub BTreeMap<String, Directory>);
 
@@ -42,7 +42,7 @@ impl FileSync for Files {
             let files = run_blocking(move || listed.list(&asked.to_filter(&listed)?))
                 .await
                 .map_err(|error| to_grpc_status(&error))?;
-            // Each file is asked for once, and then there is the end.
+            // One request per file, plus the end marker.
             let (hearing, heard) = mpsc::channel(files.len() + 1);
             // Cancel safe: when either has ended, the other has nothing left to do.
             tokio::select! {
@@ -56,7 +56,7 @@ impl FileSync for Files {
         &self,
         _request: Request<Streaming<Packet>>,
     ) -> Result<Response<Self::TarStreamStream>, Status> {
-        Err(Status::unimplemented("files are sent one by one"))
+        Err(Status::unimplemented("tar streaming is not supported: request files individually with DiffCopy"))
     }
 }
 
@@ -84,7 +84,7 @@ async fn receive_requests(
     pending().await
 }
 
-/// Tells of all files, then sends those that are asked for, until BuildKit has everything.
+/// Sends the listing, then each requested file, until BuildKit has finished.
 async fn serve_files(
     directory: Directory,
     files: Vec<Stat>,
@@ -98,7 +98,15 @@ async fn serve_files(
     while let Some(wanted) = requests.recv().await {
         let Some(id) = wanted else { return send_packet(&sender, PacketType::PacketFin, None).await };
         let file = usize::try_from(id).ok().and_then(|at| files.get(at)).filter(|file| is_file(file));
-        let name = file.ok_or_else(|| Status::invalid_argument("there is no such file"))?.path.clone();
+        let name = file
+            .ok_or_else(|| {
+                Status::invalid_argument(
+                    "the requested file ID is not a regular file in the \
+                         build context listing",
+                )
+            })?
+            .path
+            .clone();
         let (directory, sender) = (directory.clone(), sender.clone());
         let sent = run_blocking(move || send_file(&directory, &name, id, &sender)).await;
         sent.map_err(|error| to_grpc_status(&error))?;
@@ -111,7 +119,7 @@ async fn send_packet(sender: &mpsc::Sender<Packet>, kind: PacketType, stat: Opti
     sender.send(packet).await.map_err(|_| Status::cancelled("BuildKit closed the stream"))
 }
 
-/// Sends what a file holds, and an empty part for its end.
+/// Sends a file's content, then an empty packet as the end marker.
 fn send_file(directory: &Directory, name: &str, id: u32, sender: &mpsc::Sender<Packet>) -> Result<()> {
     let part = |data| Packet { r#type: PacketType::PacketData.into(), id, data, ..Packet::default() };
     let sent = read_in_chunks(directory.open(name)?, |data| sender.blocking_send(part(data)).is_ok());

@@ -23,7 +23,7 @@ const ARCHIVE_MAGICS: [(usize, &[u8]); 5] =
     [(257, b"ustar"), (0, b"\x1f\x8b"), (0, b"BZh"), (0, b"\xfd7zXZ\0"), (0, b"\x28\xb5\x2f\xfd")];
 const HEADER_BYTES: u64 = 512;
 
-/// What is sent, and what the Dockerfile's frontend is told of it.
+/// The files to send, and the frontend attributes that describe them.
 #[derive(Default)]
 pub(crate) struct Inputs {
     pub attributes: Vec<(String, String)>,
@@ -101,7 +101,7 @@ impl Inputs {
         input.read_to_end(&mut text).map_err(Error::Pipe)?;
         let files = BTreeMap::from([("Dockerfile".to_owned(), text)]);
         self.directories.insert(DOCKERFILE.to_owned(), Directory::Made(files));
-        // Also where the files are elsewhere.
+        // Needed even when the context is remote.
         self.add_attribute("dockerfilekey", DOCKERFILE);
         Ok(())
     }
@@ -131,7 +131,7 @@ impl Inputs {
         }
     }
 
-    /// `NAME=PLACE`
+    /// Adds a named context, given as `NAME=LOCATION`.
     fn add_named_context(&mut self, named: &str) -> Result<()> {
         let invalid = || Error::bad_argument(format!("invalid context value: {named}, expected key=value"));
         let (name, place) = named.split_once('=').ok_or_else(invalid)?;

@@ -4,7 +4,10 @@
 //! the result. The message types come from a crate generated from BuildKit's own definitions; the session services are
 //! implemented here.
 
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
+#![cfg_attr(
+    test,
+    allow(clippy::disallowed_methods, reason = "tests may call the methods that are disallowed in library code")
+)]
 
 mod agents;
 mod attributes;
@@ -86,12 +89,12 @@ pub struct BuildSession {
     pub target: BuildTarget,
 }
 
-/// What a build has made.
+/// The result of a build.
 #[derive(Debug, Default)]
 pub struct BuildResult {
-    /// The image, where it came to this machine's.
+    /// The image, if it was loaded into the local store.
     pub image: Option<ImageId>,
-    /// What BuildKit says of it, by the names that docker's clients write down.
+    /// BuildKit's result metadata, under the keys that Docker's clients write.
     pub details: Map<String, Value>,
 }
 
@@ -105,7 +108,7 @@ pub trait ImageLoader: std::fmt::Debug + Send + Sync + 'static {
 }
 
 impl BuildKit {
-    /// Has BuildKit build an image; `told` hears of every step. Dropped, the build is cancelled.
+    /// Builds an image with BuildKit and reports progress to `told`. Dropping the future cancels the build.
     ///
     /// # Errors
     /// [`ErrorKind::Unavailable`] if BuildKit cannot be reached or is lost, [`ErrorKind::BadArgument`] for a flag that it does
@@ -188,7 +191,7 @@ async fn stream_progress(mut control: ControlClient<Channel>, build: String, tol
     let mut news = news.into_inner();
     while let Ok(Some(heard)) = news.message().await {
         told(BuildProgress::from_status(heard));
-        // There may always be more, and others want their turn.
+        // Updates may arrive without pause, so yield to other tasks.
         yield_now().await;
     }
 }

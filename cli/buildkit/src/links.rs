@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::patterns::{Patterns, clean_path, is_pattern};
 
-/// What has to be sent of a directory for these paths to be there; `None`: all of it.
+/// The paths under `root` that must be sent for `paths` to resolve; `None` means all.
 pub(crate) fn resolve_follow_paths(root: &Path, paths: &[String]) -> Option<BTreeSet<String>> {
     let mut links = SymlinkResolver { root, found: BTreeSet::new() };
     paths.iter().for_each(|path| links.follow(path));

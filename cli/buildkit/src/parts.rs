@@ -16,7 +16,7 @@ use skep_base::error::{Error, chain_of};
 
 /// Bytes of one part; BuildKit takes up to 4 MB.
 const CHUNK_BYTES: usize = 128 << 10;
-/// Messages on their way into the answer.
+/// Number of messages queued for a response stream.
 const CHANNEL_CAPACITY: usize = 8;
 
 /// A response stream that `work` feeds for as long as the peer reads it.
@@ -53,7 +53,7 @@ pub(crate) fn read_in_chunks(mut source: impl Read, mut give: impl FnMut(Vec<u8>
     }
 }
 
-/// How BuildKit is told of a failure here.
+/// Converts a local error to a gRPC status for BuildKit.
 pub(crate) fn to_grpc_status(error: &Error) -> Status {
     Status::aborted(chain_of(error))
 }

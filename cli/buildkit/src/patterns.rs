@@ -6,10 +6,10 @@ use std::str::Chars;
 use regex::Regex;
 use skep_common::mount_point::normalised;
 
-/// What stands for other characters.
+/// The wildcard characters.
 const WILDCARDS: [char; 5] = ['*', '?', '[', ']', '\\'];
 
-/// Patterns, of which the last one that fits a path counts.
+/// A list of patterns; the last one that matches a path decides.
 #[derive(Debug, Default)]
 pub(crate) struct Patterns(Vec<Pattern>);
 
@@ -46,7 +46,7 @@ impl Patterns {
         self.reaches_into(directory, false)
     }
 
-    /// Whether something in a directory that is meant may be an exception.
+    /// Whether an exception may apply to something inside a matching directory.
     pub(crate) fn may_have_exception_below(&self, directory: &str) -> bool {
         self.reaches_into(directory, true)
     }
@@ -73,16 +73,16 @@ pub(crate) fn clean_path(path: &str) -> String {
     normalised(path).trim_start_matches('/').to_owned()
 }
 
-/// Whether a name stands for several.
+/// Whether a name contains wildcards.
 pub(crate) fn is_pattern(name: &str) -> bool {
     name.contains(WILDCARDS)
 }
 
-/// What fits a path that the pattern fits, and everything below it.
+/// A regular expression for the paths that the pattern matches, and everything below them.
 fn to_regex(pattern: &str) -> String {
     let mut text = "(?s)^".to_owned();
     let mut characters = pattern.chars().peekable();
-    // As docker has it: `**.log` is whatever ends so, but where more stars follow.
+    // As in Docker, `**.log` matches any path with that suffix, unless more wildcards follow.
     if let Some(end) = pattern.strip_prefix("**").filter(|end| !end.starts_with('/') && !is_pattern(end)) {
         text.push_str(".*");
         characters = end.chars().peekable();

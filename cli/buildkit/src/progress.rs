@@ -18,13 +18,13 @@ const SOURCE_TYPE_URL: &str = "github.com/moby/buildkit/errdefs.Source+json";
 /// One progress update of a build.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BuildProgress {
-    /// Steps that have begun, gone on or ended.
+    /// Steps that have started, progressed or finished.
     pub steps: Vec<BuildStep>,
-    /// What steps count: what is sent, fetched or written.
+    /// Step counters: data sent, fetched or written.
     pub counts: Vec<StepCount>,
     /// Log output of steps.
     pub output: Vec<StepOutput>,
-    /// What is wrong with the Dockerfile, and no failure: the step and the warning.
+    /// Dockerfile warnings, as pairs of step and message.
     pub warnings: Vec<(String, String)>,
     /// The lines of the Dockerfile at which the build has failed.
     pub place: Option<String>,
@@ -41,9 +41,9 @@ pub struct BuildStep {
     pub id: String,
     /// As the Dockerfile has it.
     pub name: String,
-    /// The steps that it goes on from.
+    /// The steps that it depends on.
     pub inputs: Vec<String>,
-    /// Whether it was done before.
+    /// Whether the result came from the cache.
     pub is_cached: bool,
     /// When it began; a step may begin again.
     pub started: Option<Timestamp>,
@@ -123,7 +123,7 @@ impl BuildProgress {
         }
     }
 
-    /// The same as BuildKit's own client prints it for programs: one JSON object.
+    /// The update as one JSON object, in the machine-readable format of BuildKit's own client.
     #[must_use]
     pub fn to_json(&self) -> Value {
         let time = |time: Option<Timestamp>| time.map(|time| time.to_string());

@@ -41,18 +41,18 @@ use skep_common::ErrorKind;
 
 const NO_BUILDKIT: &str = "skep has no BuildKit: set BUILDKIT_HOST for skep api to where one listens, or DOCKER_BUILDKIT=0 \
                            for docker, to build with buildah";
-/// The calls that are not passed on as they come: for a build, for a session, and with a result.
+/// The intercepted calls: solve, session and export.
 const SOLVE_PATH: &str = "/moby.buildkit.v1.Control/Solve";
 const SESSION_PATH: &str = "/moby.buildkit.v1.Control/Session";
 const EXPORT_PATH: &str = "/moby.filesync.v1.FileSend/DiffCopy";
-/// How the headers begin that are about a session.
+/// Prefixes of the session headers.
 const SESSION_HEADER_PREFIXES: [&str; 2] = ["x-docker-expose-session-", "x-buildkit-session-"];
-/// Which result of a build BuildKit brings.
+/// The header that identifies which result of a build is being exported.
 const EXPORTER_ID_HEADER: &str = "buildkit-attachable-exporter-id";
 
 type HttpRequest = hyper::Request<Incoming>;
 type HttpResponse = hyper::Response<Body>;
-/// Images that builds under way may bring, by their session and the number of the result.
+/// Exports expected from running builds, by session and exporter index.
 type PendingExports = HashMap<(String, usize), Weak<Export>>;
 
 /// A proxy from Docker's clients to BuildKit, if one is configured. Images built for Docker's daemon are loaded into
@@ -79,7 +79,7 @@ impl BuildRelay {
         self.server.as_ref().ok_or_else(|| Error::new(ErrorKind::NotSupported, NO_BUILDKIT))
     }
 
-    /// `/grpc`: answers a client that builds, until it leaves.
+    /// `/grpc`: serves a build client until it disconnects.
     pub async fn serve_grpc(self, client: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
         match self.connect().await {
             Ok(channel) => {
@@ -101,7 +101,7 @@ impl BuildRelay {
         self.serve_grpc(client).await
     }
 
-    /// `/session`: has BuildKit call a client for what a build needs, until either leaves. `headers` are the client's.
+    /// `/session`: proxies BuildKit's calls to a client until either disconnects. `headers` are the client's.
     pub async fn proxy_session(self, headers: HeaderMap, client: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
         let ended = match self.connect().await {
             Ok(channel) => RelayConnection { relay: self, channel }.proxy_session(&headers, client).await,
@@ -207,7 +207,7 @@ impl RelayConnection {
     }
 }
 
-/// A client, as BuildKit calls it.
+/// Proxies BuildKit's session calls to a client.
 #[derive(Clone)]
 struct SessionProxy {
     awaited: Arc<Mutex<PendingExports>>,
@@ -226,7 +226,7 @@ impl SessionProxy {
         }
     }
 
-    /// The image that BuildKit brings, if it is one for this machine.
+    /// The export that this request delivers, if it is meant for the local store.
     fn pending_export(&self, request: &HttpRequest) -> Option<Arc<Export>> {
         if request.uri().path() != EXPORT_PATH {
             return None;
@@ -247,7 +247,7 @@ fn session_metadata(headers: &HeaderMap) -> MetadataMap {
     MetadataMap::from_headers(said)
 }
 
-/// Answers what is asked over a connection, until the other end leaves.
+/// Serves HTTP/2 requests on a connection until the peer disconnects.
 async fn serve_http2<F>(
     connection: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     answer: impl Fn(HttpRequest) -> F + Send,
@@ -262,7 +262,7 @@ async fn serve_http2<F>(
     }
 }
 
-/// The answer to a call that was passed on.
+/// Converts the response of a proxied call.
 fn to_proxied_response<B, E>(answer: Result<hyper::Response<B>, E>) -> HttpResponse
 where
     B: hyper::body::Body<Data = Bytes> + Send + 'static,
@@ -273,7 +273,7 @@ where
 }
 
 fn connection_lost(error: &(dyn std::error::Error + 'static)) -> Status {
-    Status::unavailable(format!("the connection of a build broke: {}", chain_of(error)))
+    Status::unavailable(format!("the connection between the build client and BuildKit was lost: {}", chain_of(error)))
 }
 
 #[cfg(test)]

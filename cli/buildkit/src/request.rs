@@ -10,7 +10,7 @@ use skep_image::{CredentialFiles, Reference};
 
 use crate::bases;
 
-/// What is built.
+/// The parameters of an image build.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BuildImage {
@@ -20,13 +20,13 @@ pub struct BuildImage {
     pub options: Vec<(String, String)>,
     /// The names that the image gets.
     pub tags: Vec<Reference>,
-    /// Whether the images that it stands on come from their registries, also where they are here.
+    /// Whether to pull base images even if they exist locally.
     pub pull: bool,
-    /// Whether every step is done again, also where nothing has changed.
+    /// Whether to rerun every step, ignoring the cache.
     pub no_cache: bool,
-    /// Whether what is new is one layer.
+    /// Whether to squash the new layers into one.
     pub squash: bool,
-    /// Whether only errors are told.
+    /// Whether to print only errors.
     pub quiet: bool,
     /// Registry credentials in containers-auth.json(5) format, used instead of the caller's own files.
     pub logins: Option<String>,

@@ -29,7 +29,7 @@ use super::parts::{read_in_chunks, response_stream, to_grpc_status};
 use skep_base::blocking::run_blocking;
 use skep_base::error::Error;
 
-/// Where docker.io answers, and by which name BuildKit asks for its credentials.
+/// The host of docker.io, which BuildKit uses when it requests the credentials.
 const DOCKER_HUB: &str = "registry-1.docker.io";
 
 /// A secret that build steps can read and that is not stored in the image.
@@ -109,7 +109,9 @@ impl Secrets for SecretService {
                 let read = run_blocking(move || fs::read(&path).map_err(Error::file("read", &path))).await;
                 read.map_err(|error| to_grpc_status(&error))?
             }
-            None => return Err(Status::not_found(format!("the build was given no secret {id:?}"))),
+            None => {
+                return Err(Status::not_found(format!("build secret {id:?} was not provided: pass it with --secret")));
+            }
         };
         Ok(Response::new(GetSecretResponse { data }))
     }

@@ -32,7 +32,7 @@ use super::parts::stream_reader;
 use super::services::{AuthService, BuildSecret, HealthService, SecretService, UploadService};
 use super::{HEADER_BYTES_MAX, MESSAGE_BYTES_MAX, WINDOW};
 
-/// Bytes on their way between a service and the call.
+/// Buffer size of the tunnel between the services and the gRPC stream.
 pub(crate) const BUFFER: usize = 256 << 10;
 /// The headers that announce a session: its id, and each method that it offers.
 pub(crate) const SESSION: &str = "x-docker-expose-session-uuid";
@@ -63,10 +63,10 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Serves BuildKit for as long as it wants.
+    /// Serves BuildKit until it ends the session.
     ///
     /// # Errors
-    /// Always in the end: BuildKit is gone.
+    /// Always fails eventually, when BuildKit disconnects.
     pub(crate) async fn serve(self, control: ControlClient<Channel>) -> Result<Infallible, Status> {
         let introduction = self.session_metadata()?;
         let services = Server::builder()
@@ -121,7 +121,7 @@ pub(crate) async fn open_session<S: Future>(
     Err(Status::unavailable("BuildKit has ended the session"))
 }
 
-/// What is read, as it goes over a call.
+/// Converts a reader to a stream of gRPC messages.
 pub(crate) fn to_message_stream(
     source: impl AsyncRead + Send + 'static,
 ) -> impl Stream<Item = BytesMessage> + Send + 'static {

@@ -15,7 +15,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 use super::attributes::exported_names;
 
-/// A result that docker's BuildKit leaves with its daemon.
+/// The exporter with which Docker's BuildKit stores a result in its daemon.
 const MOBY_EXPORTER: &str = "moby";
 /// The exporter used instead. Docker's archive format cannot hold several platforms or build provenance.
 const OCI_EXPORTER: &str = "oci";
@@ -25,13 +25,13 @@ const EXPORTER_FIELDS: [u32; 3] = [3, 4, 13];
 const CONFIG_DIGEST: &str = "containerimage.config.digest";
 const DIGEST: &str = "containerimage.digest";
 
-/// What a client wants to have built.
+/// A client's solve request, rewritten for a standalone BuildKit.
 pub(crate) struct RewrittenSolve {
     /// The message for BuildKit.
     pub message: Vec<u8>,
     /// The id of the session that serves the build's inputs.
     pub session: String,
-    /// The results that come to this machine: their numbers, and what they may be called.
+    /// The results to load locally: their exporter indexes and image names.
     pub images: Vec<(usize, Vec<Reference>)>,
 }
 
@@ -77,7 +77,7 @@ fn replace_exporters(message: &[u8], results: Vec<Exporter>) -> Result<Vec<u8>, 
     Ok(message)
 }
 
-/// A message but for some of its fields.
+/// Copies an encoded message without the given fields.
 fn strip_fields(mut message: &[u8], fields: &[u32]) -> Result<Vec<u8>, DecodeError> {
     let mut kept = Vec::with_capacity(message.len());
     while !message.is_empty() {

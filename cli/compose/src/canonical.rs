@@ -193,7 +193,7 @@ fn command(node: Node) -> Result<Node> {
 }
 
 fn health_check(node: Node) -> Result<Node> {
-    // A text is for the shell.
+    // A string is a shell command.
     let test: Normalizer = |node| match node.as_text() {
         Some(text) => {
             let words = ["CMD-SHELL", text].map(|word| Node::text(&node.place, word));
@@ -286,7 +286,7 @@ fn extra_hosts(node: Node) -> Result<Node> {
     let place = node.place.clone();
     let mut lines = Vec::new();
     let line = |place: &Place, name: &str, address: &str| {
-        // Those of IPv6 may be in brackets.
+        // IPv6 addresses may be in brackets.
         let bare = address.strip_prefix('[').and_then(|address| address.strip_suffix(']'));
         Node::text(place, format!("{name}={}", bare.unwrap_or(address)))
     };

@@ -9,7 +9,7 @@ use crate::node::{BYTES_MAX, Node, Value};
 /// Maximum nesting depth of `${…}` expressions.
 const DEPTH_MAX: usize = 32;
 
-/// Puts values in place of variables' names.
+/// Substitutes values for variable references.
 pub(crate) struct Interpolation<'a> {
     environment: &'a Environment,
     /// Variables that are unset and have no default.
@@ -64,10 +64,10 @@ impl<'a> Interpolation<'a> {
         std::mem::take(&mut self.missing).iter().map(|name| unset_warning(place, name)).collect()
     }
 
-    /// One text.
+    /// Interpolates one string.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// A message that describes the invalid expression.
     pub(crate) fn interpolate(&mut self, text: &str) -> Result<String, String> {
         self.interpolate_at_depth(text, 0)
     }

@@ -23,17 +23,17 @@ const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 /// Reads a file.
 type ReadFileFn<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 
-/// What is to be loaded.
+/// The files and options of a project to load.
 pub struct Request<'a> {
-    /// The files, each over the ones before.
+    /// The Compose files; each overrides the ones before.
     pub files: Vec<PathBuf>,
-    /// The project's directory, absolute: paths in its files are beside it.
+    /// The absolute project directory, against which relative paths are resolved.
     pub directory: PathBuf,
     /// The project name. Defaults to `name` in the files, then to the directory's name.
     pub name: Option<String>,
     /// The caller's variables.
     pub environment: Environment,
-    /// Files of variables in the place of `.env`.
+    /// Env files to read instead of `.env`.
     pub env_files: Vec<PathBuf>,
     /// Enabled profiles; `*` enables all.
     pub profiles: Vec<String>,
@@ -182,7 +182,7 @@ impl Loader<'_> {
         }
     }
 
-    /// Files over each other, with all that they include and extend.
+    /// Merges the files in order, with everything they include and extend.
     pub(crate) fn load_and_merge(
         &mut self,
         files: &[PathBuf],

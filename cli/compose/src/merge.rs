@@ -9,7 +9,7 @@ use skep_common::mount_point;
 use crate::location::{Error, Result};
 use crate::node::{Map, MergeMark, Node, Value};
 
-/// Sets one value over another. `path` leads to them from the top.
+/// Merges `above` over `below`. `path` is their key path from the document root.
 ///
 /// # Errors
 /// They are of different kinds.
@@ -97,7 +97,7 @@ pub(crate) fn finalize(node: &mut Node, path: &[&str]) {
 
 type DedupKeyFn = fn(&Node) -> String;
 
-/// The later one takes the place of the earlier.
+/// A later item replaces an earlier one with the same key, at the earlier position.
 fn dedup_by_key(list: Vec<Node>, identity: DedupKeyFn) -> Vec<Node> {
     let (mut kept, mut places) = (Vec::<Node>::new(), BTreeMap::new());
     for item in list {
@@ -136,7 +136,7 @@ fn dedup_key_for(path: &[&str]) -> Option<DedupKeyFn> {
     })
 }
 
-/// Where a container has a secret or a config.
+/// The path of a secret or config inside the container.
 fn file_target_path(directory: &str, item: &Node) -> String {
     let target = Some(item.text_of("target")).filter(|target| !target.is_empty());
     Path::new(directory).join(target.unwrap_or(item.text_of("source"))).display().to_string()

@@ -41,7 +41,10 @@ impl TreeSize {
     pub(crate) fn charge(&mut self, more: TreeSize, place: &Place) -> Result<(), Error> {
         (self.values, self.bytes) = (self.values + more.values, self.bytes + more.bytes);
         if self.values > VALUES_MAX {
-            return Err(Error::at(place, format!("there are more than {VALUES_MAX} values")));
+            return Err(Error::at(
+                place,
+                format!("the project is too large: it expands to more than {VALUES_MAX} values"),
+            ));
         }
         if self.bytes > BYTES_MAX {
             return Err(Error::at(place, format!("the values expand to more than {} MiB", BYTES_MAX >> 20)));
@@ -178,7 +181,7 @@ impl Node {
         self.get(key).and_then(Node::as_text).unwrap_or_default()
     }
 
-    /// Where the last of these keys is written, each below the one before.
+    /// The source position of the last key of a nested key path.
     pub(crate) fn position_of(&self, path: &[&str]) -> Option<&Place> {
         let (key, rest) = path.split_first()?;
         let entry = self.as_map()?.entry(key)?;

@@ -8,7 +8,7 @@ use crate::location::{Error, Result};
 use crate::node::Node;
 use crate::read;
 
-/// Keys whose values are the user's own words: they stay as they are, empty or not.
+/// Keys with user-defined values, which are printed unchanged even if empty.
 const VERBATIM_KEYS: [&str; 13] = [
     "annotations",
     "additional_contexts",
@@ -28,7 +28,7 @@ const VERBATIM_KEYS: [&str; 13] = [
 /// Keys for which `false` is meaningful and is printed.
 const KEEP_FALSE_KEYS: [&str; 6] = ["attach", "create_host_path", "enable_ipv4", "enable_ipv6", "init", "required"];
 
-/// Everything in its long form; what is not said is left out.
+/// The project in long syntax, without unset values.
 pub(crate) fn project_to_json(project: &Project, tree: &Node) -> Result<Value> {
     let mut top = Map::new();
     top.insert("name".to_owned(), json!(project.name));

@@ -103,13 +103,13 @@ fn for_each_item(node: &mut Node, key: &str, change: impl Fn(&mut Node)) {
     }
 }
 
-/// Whether what is built from is a directory of this machine, and no repository or image elsewhere.
+/// Whether a build context is a local directory, not a remote repository or image.
 fn is_local(context: &str) -> bool {
     !context.contains("://")
         && !["git@", "github.com/", "service:", "target:"].iter().any(|far| context.starts_with(far))
 }
 
-/// Without `.` and `..`, as far as the text alone tells.
+/// Removes `.` and `..` lexically.
 fn normalize_path(path: &Path) -> PathBuf {
     let mut normal = PathBuf::new();
     for component in path.components() {

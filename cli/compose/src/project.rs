@@ -23,7 +23,7 @@ pub struct Project {
     pub usual_name: String,
     /// Where it is.
     pub directory: PathBuf,
-    /// Its files, as they were asked for.
+    /// Its files, as given in the request.
     pub files: Vec<PathBuf>,
     /// The enabled services.
     pub services: BTreeMap<String, Service>,
@@ -343,7 +343,7 @@ fn with_same_profile_dependencies(services: &BTreeMap<String, Service>, named: &
     found
 }
 
-/// What a project is called after its directory.
+/// The default project name for a directory.
 pub(crate) fn name_from_directory(directory: &Path) -> String {
     normalised_name(&directory.file_name().unwrap_or_default().to_string_lossy())
 }

@@ -11,7 +11,7 @@ const DAY: u64 = 24 * 60 * 60;
 pub enum ImagePolicy {
     /// Each time.
     Always,
-    /// When it is not here.
+    /// When the image is missing locally.
     Missing,
     /// Not at all.
     Never,
@@ -29,7 +29,9 @@ impl ImagePolicy {
     pub fn of(service: &Service) -> Result<Option<Self>, String> {
         match (service.pull_policy.as_deref(), service.pull_refresh_after.as_deref()) {
             (None | Some(""), _) => Ok(None),
-            (Some("refresh"), None) => Err("refresh needs pull_refresh_after, which says how often".to_owned()),
+            (Some("refresh"), None) => {
+                Err("refresh needs pull_refresh_after: set it to an interval such as 12h".to_owned())
+            }
             (Some("refresh"), Some(text)) => match parse_refresh_interval(text) {
                 Some(age) => Ok(Some(Self::After(age))),
                 None => Err(format!("pull_refresh_after {text:?} is not a duration such as 12h or 1w2d")),

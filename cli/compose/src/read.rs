@@ -16,7 +16,7 @@ pub(crate) fn from_node<'de, T: serde::Deserialize<'de>>(node: &'de Node) -> Res
     T::deserialize(node).map_err(|error| error.or_position(&node.place))
 }
 
-/// Go's words for yes and no, and YAML's.
+/// Parses Go's and YAML's boolean spellings.
 pub(crate) fn parse_bool(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "1" | "t" | "true" | "y" | "yes" | "on" => Some(true),

@@ -138,7 +138,7 @@ pub(crate) fn expand_device(place: &Place, text: &str) -> Node {
     let source = parts.next().unwrap_or_default();
     let (target, permissions) = (parts.next().unwrap_or(source), parts.next().unwrap_or_default());
     let (target, permissions) = match is_permissions(target) {
-        // As docker's client: a second part that is no path says what may be done.
+        // As in Docker's client, a second part that is not a path is the permissions.
         true => (source, target),
         false => (target, permissions),
     };

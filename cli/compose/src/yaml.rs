@@ -9,13 +9,13 @@ use crate::location::{Error, Place, Result};
 use crate::node::{Entry, Map, MergeMark, Node, TreeSize, Value};
 use crate::text;
 
-/// How deep values may be within others.
+/// Maximum nesting depth of values.
 const DEPTH_MAX: usize = 64;
 
 /// The total number of bytes to parse while repairing indentation: the file is parsed again after each repair.
 const REREAD_MAX: usize = 16 << 20;
 
-/// What they are indented by.
+/// The indentation that a repair adds.
 const INDENT: &str = "                ";
 
 /// The key whose value is merged into the map that it is in.
@@ -227,7 +227,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Adds what a merge key stands for; what the map says itself comes first.
+/// Adds the entries of a merge key; the map's own entries take precedence.
 fn apply_merge_key(map: &mut Map, from: Node) -> Result<()> {
     match from.value {
         Value::Map(other) => {

@@ -44,7 +44,7 @@ pub(crate) fn is_asset_path(path: &str) -> bool {
     find(path).is_some()
 }
 
-/// The file that is asked for.
+/// Serves the requested static file.
 pub(crate) async fn serve_asset(address: Uri) -> Response {
     match find(address.path()) {
         Some((_, kind, content)) => {

@@ -9,7 +9,7 @@ use skep_api::Identity;
 /// A certificate with its key.
 #[derive(Debug)]
 pub struct Certificate {
-    /// What the server shows.
+    /// The certificate and key that the server presents.
     pub identity: Identity,
     /// The SHA-256 fingerprint of a self-signed certificate, in browser format, for the user to compare.
     pub fingerprint: Option<String>,
@@ -23,7 +23,7 @@ pub enum CertificateError {
     Read {
         /// The file.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying I/O error.
         #[source]
         source: std::io::Error,
     },
@@ -33,7 +33,7 @@ pub enum CertificateError {
 }
 
 impl Certificate {
-    /// One of the user's: files in PEM.
+    /// Loads a user-supplied certificate and key from PEM files.
     ///
     /// # Errors
     /// They cannot be read.

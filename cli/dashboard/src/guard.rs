@@ -25,10 +25,11 @@ use crate::assets;
 const CSP_HEADER: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
-const MISSING_TOKEN_MESSAGE: &str = "open the whole address that `skep dashboard` has printed, or send what stands behind token= in it as \
-                       Authorization: Bearer TOKEN. Each start makes another token";
+const MISSING_TOKEN_MESSAGE: &str = "missing or invalid access token: open the whole address that `skep dashboard` \
+                         has printed, including token=TOKEN, or send the header Authorization: Bearer TOKEN. The \
+                         token changes each time the dashboard starts";
 
-/// What a visitor has to send with every request.
+/// The bearer token that a client must send with every request.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token(String);
 
@@ -58,7 +59,7 @@ impl fmt::Debug for Token {
     }
 }
 
-/// What becomes of a request.
+/// The outcome of the access check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Verdict {
     /// Allowed.
@@ -100,7 +101,7 @@ impl Guard {
         // Browsers cannot set headers for event streams and websockets, so the token may be in the query.
         let said = address.query().into_iter().flat_map(|query| query.split('&'));
         let mut shown = borne.into_iter().chain(said.filter_map(|said| said.strip_prefix("token=")));
-        // The page's own files say nothing of the swarm.
+        // The static files reveal nothing about the swarm.
         match shown.any(|value| token.matches_constant_time(value)) || assets::is_asset_path(address.path()) {
             true => Verdict::Welcome,
             false => Verdict::Unknown,
@@ -115,7 +116,7 @@ fn is_loopback_host(host: &str) -> bool {
     ["localhost", "127.0.0.1", "[::1]"].iter().any(|own| name.eq_ignore_ascii_case(own))
 }
 
-/// Lets a request pass, or answers it.
+/// Middleware that passes a request on or rejects it, and adds the security headers.
 pub(crate) async fn check(State(guard): State<Arc<Guard>>, request: Request, next: Next) -> Response {
     let mut answer = match guard.authorize(request.uri(), request.headers()) {
         Verdict::Welcome => next.run(request).await,

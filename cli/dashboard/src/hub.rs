@@ -31,7 +31,7 @@ const BROADCAST_CAPACITY: usize = 32;
 const LINGER: Duration = Duration::from_secs(5);
 /// The delay before retrying when the managers do not respond.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Of what happened before, pages are shown this much.
+/// How much event history pages are shown.
 const EVENT_HISTORY: SignedDuration = SignedDuration::from_hours(1);
 
 pub(crate) struct Hub {
@@ -87,7 +87,7 @@ impl Hub {
             while self.news.receiver_count() == 0 {
                 self.arrived.notified().await;
             }
-            // Cancel safe: what was heard is forgotten.
+            // Cancel safe: the snapshot is discarded.
             tokio::select! {
                 () = self.watch_with_retry() => {}
                 () = self.wait_until_idle() => self.lock_snapshot().reset(),
@@ -115,16 +115,16 @@ impl Hub {
         }
     }
 
-    /// Passes on what the managers tell.
+    /// Forwards updates from the managers to the pages.
     async fn watch_swarm(&self) -> Result<()> {
         let mut told = self.open_watch_streams().await?;
-        // The past is told again, too.
+        // Past events are sent again, too.
         self.lock_snapshot().reset();
         while let Some(news) = told.next().await {
             self.lock_snapshot().apply(news?);
             // Send the first snapshot without delay.
             let due = if self.lock_snapshot().is_new() { Instant::now() } else { Instant::now() + BATCH_INTERVAL };
-            // Cancel safe: news are taken as a whole, or left.
+            // Cancel safe: an update is either received whole or stays in the stream.
             while let Ok(Some(news)) = timeout_at(due, told.next()).await {
                 self.lock_snapshot().apply(news?);
             }
@@ -140,7 +140,7 @@ impl Hub {
     async fn open_watch_streams(&self) -> Result<BoxStream<'static, Result<SwarmUpdate>>> {
         let swarm = self.engine.swarm().await?;
         // The others may go on without it.
-        let lost = Error::new(ErrorKind::Unavailable, "the managers have ended the connection");
+        let lost = Error::new(ErrorKind::Unavailable, "the swarm managers closed the watch connection");
         let objects = swarm.overview().await?.map_ok(SwarmUpdate::Objects).chain(stream::once(ready(Err(lost))));
         let services = swarm.watch_usage(UsageOf::Services, &[]).await?.map_ok(SwarmUpdate::Usage);
         let nodes = swarm.watch_usage(UsageOf::Nodes, &[]).await?.map_ok(SwarmUpdate::Usage);

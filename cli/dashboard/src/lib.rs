@@ -45,7 +45,7 @@ use tokio_util::sync::CancellationToken;
 use self::guard::Guard;
 use self::hub::Hub;
 
-/// What is served, and to whom.
+/// The dashboard's configuration.
 #[derive(Debug)]
 pub struct Dashboard {
     /// A manager.
@@ -56,7 +56,7 @@ pub struct Dashboard {
     pub token: Option<Token>,
 }
 
-/// What requests work on.
+/// State shared by the request handlers.
 #[derive(Clone)]
 struct AppState {
     engine: Engine,
@@ -79,14 +79,14 @@ pub async fn serve(
     let hub = Arc::new(Hub::new(engine.clone(), may_change));
     let served = AppState { engine, hub: Arc::clone(&hub), stopping: CancellationToken::new() };
     let stopping = served.stopping.clone();
-    // What pages follow would never end by itself.
+    // The pages' streams would never end by themselves.
     let stop = async {
         stop.await;
         stopping.cancel();
     };
     let router = routes(served, may_change).layer(from_fn_with_state(Arc::new(Guard::new(token)), guard::check));
     let mut serving = pin!(skep_api::serve_pages(router, vec![listening], terms, &run_root, stop));
-    // Cancel safe: the hub has no end, and serves nobody when the pages are gone.
+    // Cancel safe: the hub never returns, and is not needed once the server has stopped.
     tokio::select! {
         served = &mut serving => served,
         () = hub.run() => Ok(()),

@@ -13,9 +13,9 @@ use skep_runtime::LogStream;
 use crate::failure::Result;
 use crate::{AppState, sse_event, sse_response};
 
-/// Lines of the past for each task, unless the page asks for fewer.
+/// Number of past lines per task, unless the page requests fewer.
 const TAIL: u64 = 500;
-/// Lines that are told at once.
+/// Maximum number of lines in one event.
 const LINES_MAX: usize = 500;
 
 #[derive(Deserialize)]
@@ -23,7 +23,7 @@ pub(crate) struct LogsParams {
     tail: Option<u64>,
 }
 
-/// A line as a page is told it.
+/// A log line as sent to a page.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct LogLine {
@@ -45,7 +45,7 @@ pub(crate) async fn logs(
     let logs = served.engine.swarm().await?.service_logs(&id, &asked).await?;
     let lines =
         logs.map(|log| log.map_or_else(|error| notice_line(chain_of(&error)), to_log_line)).ready_chunks(LINES_MAX);
-    // A page would take the end of the answer for a lost connection, and ask again.
+    // A page would treat the end of the response as a lost connection, and reconnect.
     let end = stream::once(std::future::ready(sse_event("end", &())));
     let news = lines.map(|lines| sse_event("lines", &lines)).chain(end);
     Ok(sse_response(news.map(Ok::<_, Infallible>), served.stopping))

@@ -10,7 +10,7 @@ use skep_engine::swarm::usage::TasksUsage;
 
 use crate::sse_event;
 
-/// Events that a page is shown when it comes.
+/// Number of past events sent to a newly opened page.
 const EVENTS_MAX: usize = 300;
 
 /// What comes from the managers.
@@ -159,7 +159,7 @@ impl Snapshot {
         *self = Self::new(std::mem::take(&mut self.about));
     }
 
-    /// Whether the whole of it waits to be told.
+    /// Whether the full snapshot has yet to be broadcast.
     pub(crate) fn is_new(&self) -> bool {
         self.is_new
     }
@@ -199,7 +199,7 @@ impl Snapshot {
         }
     }
 
-    /// The whole, for a page that knows nothing; `None` while nothing is known.
+    /// The full snapshot, for a new page; `None` until the first one has arrived.
     pub(crate) fn full_update(&self) -> Option<Bytes> {
         // The remaining events are in the next delta and would appear twice.
         let events_told = self.events.len().saturating_sub(self.events_untold);

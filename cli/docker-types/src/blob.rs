@@ -30,7 +30,7 @@ pub struct Blob {
     /// The current content version. This field and the next are skep extensions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content_version: Option<u64>,
-    /// Those that are kept, by number.
+    /// The retained content versions, by number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content_versions: Option<Vec<ContentVersion>>,
 }

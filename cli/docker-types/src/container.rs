@@ -63,7 +63,7 @@ pub struct State {
     pub health: Option<Health>,
 }
 
-/// What its health checks say.
+/// Its health check status.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Health {
@@ -194,7 +194,7 @@ pub struct SummaryNetworks {
     pub networks: Named<EndpointSettings>,
 }
 
-/// What its health checks say, in a list.
+/// Its health check status in a list entry.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SummaryHealth {

@@ -40,7 +40,7 @@ pub struct Actor {
     pub attributes: BTreeMap<String, String>,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "as serde asks")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's skip_serializing_if requires a reference parameter")]
 fn is_zero(number: &i64) -> bool {
     *number == 0
 }

@@ -42,7 +42,7 @@ pub struct Image {
     pub manifests: Option<Vec<Manifest>>,
 }
 
-/// What a container of it runs, unless it is told otherwise.
+/// The default configuration for containers of the image.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Config {

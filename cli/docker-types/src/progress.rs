@@ -45,7 +45,7 @@ impl Line {
     }
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "as serde asks")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's skip_serializing_if requires a reference parameter")]
 fn is_zero(number: &u64) -> bool {
     *number == 0
 }

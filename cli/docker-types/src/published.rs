@@ -11,8 +11,8 @@ use super::{blob, create, exec, mount, network, node, privileges, service, swarm
 
 /// Published fields that no type has, and why.
 const NOT_READ: [(&str, &str, &str); 2] = [
-    ("POST /containers/{id}/update", "Init", "to docker, too, it says nothing there"),
-    ("POST /volumes/create", "ClusterVolumeSpec", "there are no volumes of the Container Storage Interface"),
+    ("POST /containers/{id}/update", "Init", "Docker also ignores this field in an update"),
+    ("POST /volumes/create", "ClusterVolumeSpec", "Container Storage Interface volumes are not supported"),
 ];
 
 /// A body or a part of one, the names of our fields, and those that docker publishes.

@@ -66,7 +66,7 @@ impl Service {
     }
 }
 
-/// How many tasks run; only of a list that asks for it.
+/// Task counts; present only if the list request asked for them.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServiceStatus {
@@ -143,7 +143,7 @@ pub struct ServiceSpec {
     /// Its tasks are moved from time to time to where new ones would go; docker has no such thing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rebalance: Option<bool>,
-    /// So many of them at the same time; one where nothing is said.
+    /// How many tasks are moved at the same time; defaults to one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rebalance_parallelism: Option<u64>,
     /// Its tasks are started after these; docker has no such thing.
@@ -499,7 +499,7 @@ pub struct NamedResource {
     pub value: Option<String>,
 }
 
-/// So many units.
+/// A count of units.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DiscreteResource {
@@ -625,7 +625,7 @@ impl TryFrom<f32> for Ratio {
     type Error = Error;
 
     fn try_from(ratio: f32) -> Result<Self> {
-        // By its digits, or 0.1 would be told as 0.10000000149011612.
+        // Convert through the decimal digits, or 0.1 would be reported as 0.10000000149011612.
         let wide = ratio.to_string().parse::<f64>().ok();
         // Only invalid ratios, such as infinity, have no JSON number.
         let number = wide.and_then(Number::from_f64).ok_or_else(|| invalid_ratio_error(ratio))?;

@@ -62,7 +62,7 @@ pub struct ClusterInfo {
     pub data_path_port: Option<u32>,
 }
 
-/// What a new node has to show.
+/// The tokens that a node must present to join.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct JoinTokens {

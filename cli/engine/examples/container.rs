@@ -1,7 +1,11 @@
 //! Runs a container, a program in it at a terminal, reads its log, and makes a service: all of it from async code.
 //!
 //! `container IMAGE ROOT RUN_ROOT CGROUP_PARENT`, as root, on a node that has the image; the service only on a manager.
-#![allow(clippy::disallowed_methods, reason = "a program of its own")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this example is a standalone program, so the restrictions on library \
+                         code do not apply"
+)]
 
 use std::process::ExitCode;
 use std::time::Duration;

@@ -3,7 +3,12 @@
 //! Whatever happens to the managers, there must be an order of all calls, each taking effect between its start and end,
 //! that explains every response. It prints the manager's number, from 1, for each acknowledged change; the tests use
 //! that to inject faults.
-#![allow(clippy::disallowed_methods, clippy::print_stdout, reason = "this is a program, with a command line")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::print_stdout,
+    reason = "this example is a command-line program, so it \
+                         may read its arguments and print"
+)]
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -1,7 +1,12 @@
 //! A benchmark of swarm state writes per second through one agent's socket: `writes ROOT RUN_ROOT CLIENTS SECONDS
 //! [read]`. Each client creates configs in sequence, or creates one and reads it repeatedly. `make bench ONLY=writes`
 //! runs it in its own lab.
-#![allow(clippy::disallowed_methods, clippy::print_stdout, reason = "this is a program, with a command line")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::print_stdout,
+    reason = "this example is a command-line program, so it \
+                         may read its arguments and print"
+)]
 
 use std::error::Error;
 use std::path::PathBuf;

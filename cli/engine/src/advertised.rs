@@ -71,8 +71,8 @@ impl Engine {
     /// given are kept.
     ///
     /// # Errors
-    /// [`ErrorKind::Forbidden`] for callers who are not root, [`ErrorKind::BadArgument`] for resources that make no
-    /// sense; the file cannot be written.
+    /// [`ErrorKind::Forbidden`] for non-root callers, [`ErrorKind::BadArgument`] for invalid resources; the file cannot
+    /// be written.
     pub(crate) fn advertise(&self, given: &Advertised) -> Result<()> {
         if *given == Advertised::default() {
             return Ok(());

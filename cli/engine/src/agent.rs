@@ -9,7 +9,7 @@ use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
-/// Docker's words for a node that is in no swarm.
+/// Docker's message for a node that is not in a swarm.
 pub(crate) const NOT_A_MANAGER: &str = "This node is not a swarm manager. Use \"skep swarm init\" or \"skep swarm join\" to \
                                  connect this node to swarm and try again.";
 
@@ -22,8 +22,8 @@ impl Engine {
     /// A connection to this node's agent.
     ///
     /// # Errors
-    /// [`ErrorKind::Forbidden`] for callers who are not root, [`ErrorKind::NotInSwarm`], and
-    /// [`ErrorKind::Unavailable`] where the agent does not run.
+    /// [`ErrorKind::Forbidden`] for non-root callers, [`ErrorKind::NotInSwarm`], and [`ErrorKind::Unavailable`] if the
+    /// agent is not running.
     pub(crate) async fn agent(&self) -> Result<Client> {
         // First, because only root can read the directory that is checked next.
         self.require_root()?;

@@ -92,7 +92,7 @@ impl Swarm {
         Ok(to_docker_blob(&self.client().get_blob(request).await?.blob.unwrap_or_default()))
     }
 
-    /// The secrets or configs that are asked for, by name.
+    /// Lists the matching secrets or configs, sorted by name.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read, [`crate::ErrorKind::NotAManager`].
@@ -156,7 +156,7 @@ impl Swarm {
         Ok(self.client().roll_back_blob(request).await?.into())
     }
 
-    /// The versions that are kept, newest first, with the services that have each.
+    /// The retained versions, newest first, with the services that use each.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`].

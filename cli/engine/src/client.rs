@@ -36,7 +36,7 @@ impl Swarm {
 #[derive(Debug, Clone)]
 pub struct Swarm {
     client: Client,
-    /// The node through which it is asked.
+    /// The local engine, through which requests go.
     engine: Engine,
     silent_registries: Arc<Mutex<BTreeSet<String>>>,
 }
@@ -85,8 +85,8 @@ impl Engine {
     /// The swarm that this node is in.
     ///
     /// # Errors
-    /// [`ErrorKind::Forbidden`] for callers who are not root, [`ErrorKind::NotInSwarm`], and
-    /// [`ErrorKind::Unavailable`] where the agent does not run.
+    /// [`ErrorKind::Forbidden`] for non-root callers, [`ErrorKind::NotInSwarm`], and [`ErrorKind::Unavailable`] if the
+    /// agent is not running.
     pub async fn swarm(&self) -> Result<Swarm> {
         Ok(Swarm { client: self.agent().await?, engine: self.clone(), silent_registries: Arc::default() })
     }

@@ -53,7 +53,7 @@ impl Filters {
         self.0.remove(key).unwrap_or_default()
     }
 
-    /// Whether every filter of this key holds for these labels.
+    /// Whether the labels satisfy every filter of this key.
     pub fn labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         self.values(key).iter().all(|wanted| match wanted.split_once('=') {
             Some((name, value)) => labels.get(name).is_some_and(|found| found == value),
@@ -131,12 +131,12 @@ pub fn boolean(text: &str) -> Option<bool> {
 pub struct Names(Option<Vec<(String, Regex)>>);
 
 impl Names {
-    /// Whether no name is asked for, or this one is.
+    /// Whether the name matches; true if there is no filter.
     pub fn has(&self, name: &str) -> bool {
         self.has_any(&[name])
     }
 
-    /// Whether no name is asked for, or one of these, by which the same object goes, is.
+    /// Whether any of an object's names matches; true if there is no filter.
     pub fn has_any(&self, names: &[&str]) -> bool {
         let is_meant =
             |name: &&str| self.0.iter().flatten().any(|(exact, pattern)| exact == name || pattern.is_match(name));

@@ -289,7 +289,7 @@ impl Engine {
     }
 }
 
-/// Pulls an image, and says so in the journal.
+/// Pulls an image and logs a `pull` event.
 ///
 /// # Errors
 /// As [`skep_image::pull`].

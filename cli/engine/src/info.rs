@@ -154,7 +154,7 @@ fn inactive_swarm_info() -> SwarmInfo {
     SwarmInfo { local_node_state: "inactive".to_owned(), ..SwarmInfo::default() }
 }
 
-/// This node's part in a swarm, as its agent tells it.
+/// Converts the agent's report of this node's swarm membership.
 pub(crate) fn to_docker_swarm_info(info: &InfoResponse) -> SwarmInfo {
     let state = match info.state() {
         LocalState::Inactive => "inactive",

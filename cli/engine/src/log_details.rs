@@ -37,7 +37,7 @@ fn escape(text: &str) -> String {
 }
 
 impl Swarm {
-    /// What is told beside the lines of a task.
+    /// The attributes that `logs --details` prints for a task.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for a pattern that cannot be read.

@@ -118,8 +118,8 @@ impl Engine {
             ("overlay", _) => Ok(None),
             ("bridge" | "macvlan" | "ipvlan", Some("swarm")) if config_from(request).is_some() => Ok(None),
             ("bridge" | "macvlan" | "ipvlan", Some("swarm")) => Err(Error::bad_argument(format!(
-                "each node makes a {driver} network of the swarm for itself: keep its settings on each by network create \
-                 --config-only, and name them by --config-from; or take the driver overlay"
+                "a swarm-scoped {driver} network needs per-node settings: store them on each node with network \
+                 create --config-only and refer to them with --config-from, or use the overlay driver"
             ))),
             ("bridge" | "macvlan" | "ipvlan", _) => {
                 let spec = NetworkSpec { moves_here, ..to_local_spec(request, driver)? };
@@ -247,7 +247,7 @@ impl Engine {
     }
 }
 
-/// What the swarm is asked for.
+/// Builds the request that creates the network in the swarm.
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
@@ -318,7 +318,7 @@ fn not_found(name: &str) -> Error {
     Error::not_found(format!("network {name} not found"))
 }
 
-/// Refuses what skep's networks do not have, where it is asked for.
+/// Rejects requested options that skep's networks do not support.
 fn reject_unsupported(request: &CreateRequest) -> Result<()> {
     reject_unknown_fields(&request.other)?;
     let Some(ipam) = &request.ipam else { return Ok(()) };
@@ -384,7 +384,8 @@ fn multiple_subnets_error(driver: &str) -> Error {
     match driver {
         "" | "bridge" => Error::forbidden("bridge driver doesn't support multiple subnets"),
         "overlay" => Error::bad_argument(
-            "overlay networks have one IPv6 subnet, in which all of their IPv4 addresses have a place",
+            "overlay networks have one IPv6 subnet at most; it must be large enough to map all of their IPv4 \
+             addresses",
         ),
         _ => Error::bad_argument(format!("{driver} networks have one subnet of each family")),
     }

@@ -177,7 +177,7 @@ impl Swarm {
     /// Sets a node's desired role; returns whether it changed.
     ///
     /// # Errors
-    /// As [`Swarm::change_node`], and what the managers say of one that they need.
+    /// As [`Swarm::change_node`]; the managers reject demoting a manager that they need.
     pub async fn set_role(&self, name: &str, role: Role) -> Result<bool> {
         if self.node(name).await?.spec.role.as_deref() == Some(role.word()) {
             return Ok(false);

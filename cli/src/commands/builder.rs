@@ -9,7 +9,7 @@ use crate::args::image::Command as OfImage;
 use crate::context::Node;
 use crate::parse::filter;
 
-/// Runs the command that was asked for.
+/// Runs a `builder` subcommand.
 pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
         Command::Build(args) => image::dispatch(node, OfImage::Build(args)),

@@ -60,7 +60,7 @@ fn summary(usage: &DiskUsage) -> List<'static> {
     }
 }
 
-/// The rows of each kind, with everything that templates may ask of them.
+/// The rows of each kind, with all fields that templates can use.
 fn rows(usage: &DiskUsage, no_trunc: bool) -> [Vec<Value>; 3] {
     let now = Timestamp::now();
     [

@@ -136,7 +136,7 @@ pub(super) fn uninstall(node: &Node, args: &Uninstall) -> Result<i32> {
     Ok(0)
 }
 
-/// Tells the managers, if they can be reached. The node's state is deleted either way.
+/// Notifies the managers, if they are reachable. The node's state is deleted either way.
 fn leave_swarm(node: &Node) {
     let left = context::block_on(async { Ok(node.engine().swarm_leave(true, &agent_program(node)?).await?) });
     match left {

@@ -15,7 +15,7 @@ use crate::failure;
 use crate::format::output::{self, List};
 use crate::format::progress::PullProgress;
 
-/// Runs the command that was asked for.
+/// Runs a `migrate` subcommand.
 pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
         Command::Docker(args) => docker(node, &args),

@@ -40,7 +40,7 @@ use crate::args::{Cli, Command, system, usage};
 use crate::context::Node;
 use crate::{defaults, docker_host, logging, rootless, traces};
 
-/// Runs the command that was asked for.
+/// Sets up logging and the node, and runs the parsed command.
 pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
     if cli.version {
         return version::short();

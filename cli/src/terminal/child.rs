@@ -73,7 +73,7 @@ fn on_signals(pid: i32, signals: &Signals, console: &mut Option<Console>, exit_c
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Source {
     Signals,
-    /// Something is typed.
+    /// The user's input is readable.
     Keys,
     /// The process's terminal is writable.
     Input,
@@ -133,7 +133,7 @@ impl Console {
         watched
     }
 
-    /// Takes what is typed.
+    /// Reads the user's input and queues it for the process.
     fn read_keys(&mut self, keys: BorrowedFd<'_>) {
         let mut buffer = [0_u8; READ_SIZE];
         // Bypass `Stdin`'s buffer, whose contents poll cannot see.

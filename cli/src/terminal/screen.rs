@@ -127,7 +127,7 @@ impl Screen {
         ];
         waited.extend(self.sink.blocked_fd().map(|fd| PollFd::new(fd, PollFlags::POLLOUT)));
         match poll(&mut waited, PollTimeout::NONE) {
-            // Stopped meanwhile: there is a signal that says so.
+            // EINTR after the process was stopped: the pending signal is handled below.
             Ok(_) | Err(Errno::EINTR) => {}
             Err(errno) => return Err(errno.into()),
         }

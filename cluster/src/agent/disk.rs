@@ -182,7 +182,7 @@ impl Disk {
     /// All remembered tasks. A file that cannot be read is dropped: the managers know the task too.
     ///
     /// # Errors
-    /// If the directory cannot be read, or an unreadable file not be removed.
+    /// If the directory cannot be read, or an unreadable file cannot be removed.
     pub(super) fn tasks(&self) -> io::Result<Vec<Task>> {
         let mut tasks: Vec<Task> = Vec::new();
         for entry in std::fs::read_dir(self.root.join("tasks"))? {
@@ -238,7 +238,7 @@ impl Disk {
         self.queue.flush_now();
     }
 
-    /// Remembers a task, but no credentials.
+    /// Stores a task without its registry credentials.
     pub(super) fn put_task(&self, task: &Task) {
         let mut task = task.clone();
         task.spec.container.registry_auth.clear();
@@ -246,7 +246,7 @@ impl Disk {
         self.queue.put(path, Content::Task(api::Task::from(task).encode_to_vec()));
     }
 
-    /// Forgets a task.
+    /// Deletes a task's file.
     pub(super) fn remove_task(&self, id: &str) {
         self.queue.put(self.task_path(id), Content::Nothing);
     }

@@ -24,7 +24,7 @@ pub(super) struct Meter {
 }
 
 impl Meter {
-    /// Nothing was read yet.
+    /// Creates a sampler with no previous samples.
     pub(super) fn new(executor: Arc<dyn Executor>, local: LocalTasks, clock: Arc<dyn Clock>) -> Self {
         Self { executor, local, clock, last: BTreeMap::new() }
     }

@@ -95,7 +95,7 @@ impl ManagerLink for Managers {
     }
 }
 
-/// What an agent has to know.
+/// The configuration and dependencies of an agent.
 #[derive(Clone)]
 pub(crate) struct AgentConfig {
     /// This node.

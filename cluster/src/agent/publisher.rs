@@ -54,7 +54,7 @@ pub(super) async fn run(config: &AgentConfig, channel: Channel, tasks: LocalTask
     });
     loop {
         if let Err(status) = listen(&publisher).await {
-            tracing::debug!(error = %status.message(), "not listening for log subscriptions");
+            tracing::debug!(error = %status.message(), "cannot listen for the leader's log subscriptions; retrying");
         }
         clock.sleep(RETRY).await;
     }
@@ -118,7 +118,7 @@ async fn publish(publisher: &Publisher, id: &str, task_ids: &[TaskId], options: 
         () = read(publisher, id, task_ids, options, sender) => sending.await,
     };
     if let Err(status) = sent {
-        tracing::debug!(error = %status.message(), "logs not delivered");
+        tracing::debug!(error = %status.message(), "cannot send task logs to the leader");
     }
 }
 

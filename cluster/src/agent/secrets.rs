@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::model::{AssignedBlob, BlobKind, ContainerSpec, blob_references};
 
-/// By id and version, as references have it.
+/// Secrets, configs and registry credentials, keyed by ID and version.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Blobs(BTreeMap<(String, u64), Arc<AssignedBlob>>);
 

@@ -42,9 +42,9 @@ const RESPONSE_TIMEOUT_MS: u64 = 5000;
 const COMMIT_TIMEOUT_MS: u64 = 30_000;
 /// Response timeout of the last heartbeat, in milliseconds before scaling.
 const LAST_HEARTBEAT_TIMEOUT_MS: u64 = 300;
-/// A heartbeat is not sent more often, whatever the managers say.
+/// The minimum heartbeat interval, even if the managers request a shorter one.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
-/// From one report to the next while tasks are being started. The end of the last start is told at once.
+/// The interval between status reports while tasks are starting. The end of the last start is reported at once.
 const REPORT_PAUSE: Duration = Duration::from_millis(50);
 /// Longest time a heartbeat waits for the network report that it carries.
 const NETWORK_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -273,7 +273,7 @@ pub(super) async fn announce_restart(config: &AgentConfig) {
         let farewell = HeartbeatRequest { session_id, returns: true, ..HeartbeatRequest::default() };
         client.heartbeat(farewell).await.map_err(SessionError::from)
     };
-    // A leader that does not hear it waits less for this node.
+    // If the leader misses this, it marks the node down after the usual, shorter timeout.
     let _ = config.surroundings.clock.timeout(config.timing.scale(LAST_HEARTBEAT_TIMEOUT_MS), told).await;
 }
 
@@ -357,7 +357,9 @@ async fn watch_description(config: &AgentConfig, registered: Option<NodeDescript
         match config.executor.describe(&config.data_path_addr).await {
             Ok(now) if Some(&now) != registered.as_ref() => return SessionError::Described,
             Ok(_) => {}
-            Err(error) => tracing::debug!(%error, "the node cannot be described"),
+            Err(error) => {
+                tracing::debug!(%error, "cannot read this node's description (host name, platform, resources)")
+            }
         }
     }
 }

@@ -40,7 +40,7 @@ pub(crate) fn step(task: &Task, observed: &ContainerObservation, network_ready: 
         advance(task, observed, state, message, err, now_ns).map_or(Action::Wait, Action::Advance)
     };
     if state > TaskState::Running {
-        // Given up by the managers while they did not hear from this node.
+        // The managers gave the task up while this node was unreachable.
         return if observed.running { Action::Stop { drain: false } } else { Action::Done };
     }
     if desired > TaskState::Running {
@@ -57,7 +57,7 @@ pub(crate) fn step(task: &Task, observed: &ContainerObservation, network_ready: 
         TaskState::Running if !observed.exists => {
             to(TaskState::Failed, "failed", "task: its container no longer exists".into())
         }
-        // Others were told that it stops: it no longer matters if it recovers.
+        // The task was already reported as draining, so a recovery no longer matters.
         TaskState::Running if observed.healthy == Some(false) || task.status.draining && !is_paused => {
             Action::StopUnhealthy
         }

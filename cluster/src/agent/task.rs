@@ -268,7 +268,7 @@ impl TaskManager {
                     self.shared.reporter.report(&self.task.id, self.task.status.clone());
                 }
             }
-            // A shim of an earlier release never learns it, and is asked again at every renewal.
+            // A shim of an earlier release always rejects it, and is retried at every renewal.
             Err(error) if !std::mem::replace(&mut self.is_lease_refused, true) => {
                 tracing::warn!(%error, "cannot forward the lease to the container; it will not stop by itself if the \
                          agent dies");
@@ -284,7 +284,7 @@ impl TaskManager {
             while self.task.spec.single && !self.is_let_go && renewals.changed().await.is_ok() {
                 if !self.shared.lease.remaining().is_zero() {
                     let telling = self.controller.lease(self.shared.lease.remaining_without_agent());
-                    // One that does not hear of it stops earlier, which is safe.
+                    // A shim that misses the renewal stops its container earlier, which is safe.
                     let _ = self.shared.clock.timeout(LEASE_UPDATE_TIMEOUT, telling).await;
                 }
             }
@@ -401,7 +401,7 @@ impl TaskManager {
         match outcome {
             Ok(()) => true,
             Err(error) if error.is_retryable() => self.back_off("trying again", &error).await,
-            // A container that has ended by itself says how that was.
+            // If the container has exited by itself, its exit status is reported instead.
             Err(_) if self.controller.observe().await.is_ok_and(|seen| !seen.running) => true,
             Err(error) => self.stop_failed(observed, "starting", error.to_string()).await,
         }
@@ -426,7 +426,7 @@ impl TaskManager {
         if !self.has_files() {
             return Ok(());
         }
-        // What is not here yet comes, and wakes the task.
+        // A missing secret or config wakes the task when it arrives.
         let Ok(blobs) = self.blobs.borrow_and_update().for_container(&self.task.spec.container) else { return Ok(()) };
         let numbers: Vec<u64> = blobs.iter().map(|blob| blob.number).collect();
         if self.given.as_ref() != Some(&numbers) {

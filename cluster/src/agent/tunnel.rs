@@ -42,7 +42,7 @@ pub(super) async fn open(
     }
 }
 
-/// Serves one to its end. Dropped, it is cut, and what was opened is closed.
+/// Relays a tunnel until it ends. Dropping the future cuts the tunnel and closes its target.
 ///
 /// # Errors
 /// The leader is unreachable, or the client no longer waits for the tunnel.

@@ -156,7 +156,7 @@ impl Worker {
             worker.reconcile_network();
         }
         worker.reconcile_tasks();
-        // Its first look is at the tasks that were here before.
+        // Started last, so that its first sample covers the adopted tasks.
         let (executor, surroundings) = (worker.config.executor.clone(), worker.config.surroundings.clone());
         worker.running.spawn(statistics::run(executor, worker.local.clone(), surroundings));
         Ok(worker)
@@ -252,7 +252,7 @@ impl Worker {
         for (id, managed) in &self.managed {
             let wanted = tasks.get(id).map_or(DesiredTask::Removed, |task| DesiredTask::Assigned(task.clone()));
             managed.wanted.send_if_modified(|present| {
-                // What is shared is equal without a look into it.
+                // Equal pointers need no deep comparison.
                 let differs = match (&*present, &wanted) {
                     (DesiredTask::Assigned(old), DesiredTask::Assigned(new)) if Arc::ptr_eq(old, new) => false,
                     _ => *present != wanted,

@@ -13,8 +13,8 @@ use ipnet::Ipv4Net;
 use crate::model::{IpamConfig, Network, NetworkId, Node, Task, TaskState};
 use crate::store::{NodeGroup, ServiceGroup, View};
 
-/// The address spaces of the networks that have a subnet. One is read when something is taken from it: a large swarm has
-/// many, and few are asked for anything at a time.
+/// The address spaces of the networks that have a subnet. Each is loaded on its first allocation: a large swarm has
+/// many, and few are allocated from at a time.
 #[derive(Debug)]
 pub(crate) struct AddressSpaces {
     view: View,

@@ -9,7 +9,7 @@ use crate::model::{Endpoint, EndpointMode, Network, NetworkId, PREDEFINED_NETWOR
 use crate::reconciler::Decision;
 use crate::store::{View, ViewChanges, update};
 
-/// The services that have to be looked at: the others have what they need.
+/// Tracks the services that need another allocation pass; the others are fully allocated.
 #[derive(Debug, Default)]
 pub(super) struct Endpoints {
     /// Where something was given or missing last time.

@@ -80,7 +80,7 @@ pub(super) fn allocate(view: &View, decision: &mut Decision) -> BTreeMap<Network
     networks
 }
 
-/// Those that were asked for, or one that is free.
+/// The requested subnets, or else a free one.
 fn choose_subnets(view: &View, network: &Network, taken: &UsedSubnets<'_>) -> Result<Vec<IpamConfig>, String> {
     let asked = &network.spec.ipam;
     let checked = if asked.iter().any(|ipam| !ipam.subnet.is_empty()) {

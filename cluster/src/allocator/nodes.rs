@@ -8,7 +8,7 @@ use crate::model::{NetworkId, Node, NodeAttachment, NodeId, PREDEFINED_NETWORKS,
 use crate::reconciler::Decision;
 use crate::store::{View, ViewChanges, update};
 
-/// The nodes that have to be looked at: the others have what they need, and need nothing else.
+/// Tracks the nodes that need another allocation pass; the others have exactly the addresses that they need.
 #[derive(Debug, Default)]
 pub(super) struct Nodes {
     /// Where an address was given or missing last time.

@@ -35,7 +35,7 @@ impl<'a> Ports<'a> {
     pub(crate) fn new<'s>(view: &'a View, services: impl Iterator<Item = &'s Service>) -> Self {
         let mut ports = Self { owners: BTreeMap::new(), of_hosts: BTreeSet::new(), view };
         for service in services {
-            // Also those that it asks for no more: the nodes publish them until it has been given others.
+            // Includes ports that the service no longer requests: the nodes publish them until new ones are allocated.
             for port in service.allocated_ports().iter().filter(|port| port.is_ingress()) {
                 ports.owners.entry((port.protocol, port.published_port)).or_insert_with(|| owner(service));
             }

@@ -160,7 +160,7 @@ fn allocate_task_addresses(
     Ok(taken)
 }
 
-/// Gives each single container its address: the one it asked for, or the next.
+/// Allocates each standalone container's address: the requested one, or the next free one.
 pub(super) fn allocate_attachments(view: &View, spaces: &mut AddressSpaces, decision: &mut Decision) {
     for attachment in view.attachments().values().filter(|a| !a.is_allocated()) {
         let outcome = if attachment.address.is_empty() {

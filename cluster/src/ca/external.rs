@@ -42,7 +42,7 @@ pub(crate) struct ExternalCaClient {
     pub clock: Arc<dyn Clock>,
 }
 
-/// What cfssl is asked.
+/// The body of a cfssl `sign` request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct SignRequest {
     hosts: Vec<String>,
@@ -69,7 +69,7 @@ struct Extension {
     value: &'static str,
 }
 
-/// What it answers.
+/// The body of a cfssl `sign` response.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct SignResponse {
@@ -120,7 +120,7 @@ impl SignRequest {
 /// Validates an external CA that a user specified.
 ///
 /// # Errors
-/// Why it cannot be asked.
+/// Why the CA's protocol, URL or certificate is unusable.
 pub(crate) fn validate_external_ca(authority: &ExternalCa) -> Result<(), String> {
     let url = &authority.url;
     if ExternalCaProtocol::try_from(authority.protocol).is_err() {
@@ -194,7 +194,12 @@ impl ExternalCaClient {
             match answer.and_then(|signed| check(&signed).map(|()| signed)) {
                 Ok(signed) => return Ok(signed),
                 Err(reason) => {
-                    tracing::warn!(url, reason, "an external certificate authority has not signed");
+                    tracing::warn!(
+                        url,
+                        reason,
+                        "an external certificate authority failed to sign the certificate \
+                         request"
+                    );
                     failures.push(format!("{url}: {reason}"));
                 }
             }

@@ -62,7 +62,7 @@ pub(crate) struct ExternalSignatures {
     next: Option<(String, String)>,
 }
 
-/// Asks the authorities outside for what only they can sign when `next` takes the place of the cluster's root.
+/// Requests the signatures that only external CAs can provide when `next` replaces the cluster's root.
 ///
 /// # Errors
 /// If none has signed, or there is none.
@@ -173,7 +173,7 @@ fn to_root_key(root: &RootCa) -> Result<RootKey, CaError> {
     Ok(RootKey { cert_pem: text(&root.cert_pem)?, key_pem: text(&root.key_pem)? })
 }
 
-/// Who signed the certificate in `chain_pem`, and who is trusted, of the roots in `root_pem`.
+/// Which of the roots in `root_pem` signed the certificate in `chain_pem`, and which are trusted.
 ///
 /// # Errors
 /// If one of them cannot be read.

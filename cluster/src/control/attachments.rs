@@ -147,7 +147,7 @@ fn container_attachments<'a>(view: &'a View, container: &str, network: &str) -> 
     all.filter(|attachment: &&Attachment| attachment.container_id == container).filter(is_meant).collect()
 }
 
-/// Those that the caller may change. Another node that has asked under the same container's id is not in its way.
+/// The attachments that the caller may change. Another node's attachment with the same container ID does not block it.
 fn filter_by_caller<'a>(caller: Option<&Caller>, all: Vec<&'a Attachment>) -> Result<Vec<&'a Attachment>, Error> {
     let (own, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| authorize_node(caller, &it.node_id).is_ok());
     if let Some(other) = others.first().filter(|_| own.is_empty()) {

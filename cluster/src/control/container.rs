@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use crate::error::Error;
 use crate::model::{ContainerSpec, EndpointMode, NetworkAttachmentSpec, PREDEFINED_NETWORKS, PortConfig, ServiceSpec};
 
-/// Networks that are none of a container's own.
+/// Networks on which a container has no interface of its own.
 const NETWORKS_WITHOUT_INTERFACE: [&str; 2] = ["host", "none"];
 /// Each is an interface in every one of its containers, and a tunnel on their nodes.
 const NETWORKS_MAX: usize = 100;
@@ -74,7 +74,8 @@ pub(super) fn check_networks(spec: &ServiceSpec) -> Result<(), Error> {
     let networks = &spec.task.networks;
     if networks.len() > NETWORKS_MAX {
         return invalid(format!(
-            "a service can be on {NETWORKS_MAX} networks at most, and not on {}: let those that speak to each other share one",
+            "a service can be on {NETWORKS_MAX} networks at most, and not on {}: put services that communicate on a \
+             shared network",
             networks.len()
         ));
     }
@@ -122,7 +123,8 @@ fn check_virtual_address(network: &NetworkAttachmentSpec, mode: EndpointMode) ->
     }
     if mode != EndpointMode::Vip || PREDEFINED_NETWORKS.contains(&target.as_str()) {
         return invalid(format!(
-            "network {target}: a service has an address of its own on overlays and with the endpoint mode vip: leave out {address}"
+            "network {target}: a fixed virtual IP requires an overlay network and the endpoint mode vip: leave out \
+             {address}"
         ));
     }
     Ok(())

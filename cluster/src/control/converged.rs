@@ -65,7 +65,7 @@ fn is_task_running(view: &View, event: &SwarmEvent) -> bool {
     view.tasks().get(event.id.as_str()).is_some_and(|task| task.state() == TaskState::Running)
 }
 
-/// Whether as many tasks run as the service asks for, all of them as it says.
+/// Whether the desired number of tasks is running, all with the current spec.
 fn is_converged(view: &View, service: &Service) -> bool {
     let counts = counts(view, service);
     let is_old = |task: &Task| view.is_dirty(service, task);

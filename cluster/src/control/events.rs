@@ -99,7 +99,7 @@ impl EventBatch {
     }
 }
 
-/// Which events are asked for. Pure.
+/// Selects the requested events. Pure.
 struct EventFilter {
     scope: EventScope,
     /// Ids of services or nodes, as the scope is; empty: all.
@@ -198,7 +198,7 @@ impl EventFilter {
         std::iter::once(view.events()).chain(of_tasks)
     }
 
-    /// Whether anything can still happen to what was asked for.
+    /// Whether any requested service or node can still produce events.
     fn has_live_targets(&self, view: &View) -> bool {
         let exists = |id: &String| match self.scope {
             EventScope::Objects | EventScope::All => true,
@@ -234,7 +234,7 @@ fn task_of(event: &SwarmEvent) -> Option<&TaskFacts> {
     }
 }
 
-/// Events as they are told: in order of time, with the names of nodes.
+/// Prepares events for sending: sorts them by time and fills in node names.
 fn sort_and_name_nodes(view: &View, mut events: Vec<SwarmEvent>) -> Vec<SwarmEvent> {
     events.sort_by_key(|event| event.time_ns);
     for facts in events.iter_mut().filter_map(|event| event.now.as_mut()) {

@@ -64,7 +64,7 @@ impl Drop for AbandonGuard<'_> {
     }
 }
 
-/// What several calls want to be committed as one.
+/// The changes of several calls, to be committed as one transaction.
 struct WriteBatch {
     /// The stored state plus the batch's `foreseen` actions. It keeps the stored version, since the new one is not
     /// known yet, so no member may change an object that another has changed. Dropped on submit: the store would have
@@ -178,7 +178,7 @@ impl ControlService {
             let result = match decision {
                 Decision::Answer(_) => {
                     writing.round = None;
-                    // No commit says whether this manager still leads, and has seen everything.
+                    // Without a commit, nothing proves that this manager is still the leader and up to date.
                     match decide(&*self.read().await?) {
                         Decision::Answer(answer) => {
                             if let Err(refusal) = &answer {
@@ -349,7 +349,7 @@ impl ControlService {
                 *unsettled = None;
             }
             Err(ProposeError::NoQuorum) => {}
-            // This time nothing is left to this leader, which says nothing of the time before.
+            // This attempt was not submitted, but an earlier one may still be committed.
             Err(ProposeError::Full(_) | ProposeError::NotLeader { .. } | ProposeError::Stopped(_)) => {
                 *unsettled = before
             }

@@ -21,7 +21,7 @@ pub(super) struct IdempotencyKey {
 }
 
 impl IdempotencyKey {
-    /// As the request says.
+    /// Reads the key from the request's metadata.
     pub(super) fn from_request<T>(request: &Request<T>) -> Self {
         let name = request.metadata().get(REQUEST_METADATA).and_then(|name| name.to_str().ok()).map(str::to_owned);
         Self { name, changes: AtomicU32::new(0) }

@@ -38,7 +38,7 @@ pub(super) fn store_credentials(
     if header.is_empty() {
         let ContainerSpec { image, registry_login, .. } = &mut spec.task.container;
         let known = view.blobs().get(registry_login.as_str()).filter(|login| login.kind == BlobKind::Login);
-        // Another registry must not be told the password.
+        // The password must not be sent to another registry.
         if known.and_then(|login| login.name().rsplit_once('@')).is_none_or(|(_, of)| of != registry_host(image)) {
             registry_login.clear();
         }

@@ -14,7 +14,7 @@ use crate::store::{View, check_min_level};
 /// IPv4's smallest, and the largest that a link can have.
 const MTU_MIN: u32 = 68;
 const MTU_MAX: u32 = 65535;
-/// The level of the state from which on managers know all subnets of an overlay.
+/// The state schema version from which managers support several subnets per overlay.
 const SEVERAL_SUBNETS_SINCE: u32 = 1;
 
 /// Checks a network's spec.
@@ -65,9 +65,7 @@ pub(super) fn check_network(view: &View, spec: &mut NetworkSpec) -> Result<(), E
 /// Whether an overlay can have several subnets.
 fn check_multiple_subnets(view: &View, spec: &NetworkSpec) -> Result<(), Error> {
     if spec.ingress {
-        return Err(invalid(
-            "the network of the routing mesh has one subnet: leave out the others, or take a larger one",
-        ));
+        return Err(invalid("the ingress network can have only one subnet: remove the others, or use a larger one"));
     }
     if spec.ipam.iter().any(|config| config.subnet.is_empty()) {
         return Err(invalid("subnets are not chosen automatically when there are several: name each with --subnet"));
@@ -83,7 +81,11 @@ fn check_ipv6<'a>(live: impl Iterator<Item = &'a Arc<Network>>, spec: &NetworkSp
     }
     let subnet = spec.ipv6_subnet.parse::<Ipv6Net>().ok().filter(|subnet| subnet.trunc() == *subnet);
     let Some(subnet) = subnet.filter(|subnet| subnet.prefix_len() <= 96) else {
-        return Err(invalid(format!("invalid IPv6 subnet {}: a prefix of 96 bits at most", spec.ipv6_subnet)));
+        return Err(invalid(format!(
+            "invalid IPv6 subnet {}: expected a network address with a prefix of at most 96 \
+                         bits",
+            spec.ipv6_subnet
+        )));
     };
     for network in live {
         let other: Option<Ipv6Net> = network.spec.ipv6_subnet.parse().ok();
@@ -101,7 +103,7 @@ fn check_ipv6<'a>(live: impl Iterator<Item = &'a Arc<Network>>, spec: &NetworkSp
 fn check_node_local(spec: &NetworkSpec) -> Result<(), Error> {
     if !["macvlan", "ipvlan", "bridge"].contains(&spec.driver.as_str()) {
         return Err(invalid(format!(
-            "a {} network has no settings of the nodes: leave out --config-from, or take macvlan or ipvlan",
+            "a {} network cannot use per-node settings: leave out --config-from, or use macvlan or ipvlan",
             spec.driver
         )));
     }
@@ -109,7 +111,11 @@ fn check_node_local(spec: &NetworkSpec) -> Result<(), Error> {
         return Err(invalid("--ingress is for overlay networks only"));
     }
     if !spec.ipam.is_empty() || !spec.driver_options.is_empty() || spec.internal {
-        return Err(invalid(format!("it has the settings of each node's {}: leave out its own", spec.config_from)));
+        return Err(invalid(format!(
+            "the network takes its settings from {} on each node: remove --subnet, --opt and \
+                         --internal",
+            spec.config_from
+        )));
     }
     Ok(())
 }
@@ -144,7 +150,7 @@ fn check_node_route_overlap(view: &View, config: &IpamConfig) -> Result<(), Erro
     Ok(())
 }
 
-/// What a node reaches elsewhere. Two halves of everything are a default route, as tunnels set it.
+/// The node's routes, without default routes. VPNs set a pair of /1 routes as a default route.
 fn routes(node: &Node) -> impl Iterator<Item = Ipv4Net> {
     let routes = node.description.iter().flat_map(|known| &known.routes);
     routes.filter_map(|route| route.parse::<Ipv4Net>().ok()).filter(|route| route.prefix_len() > 1)
@@ -159,14 +165,14 @@ pub(super) fn route_conflict(node: &Node, taken: &[(Ipv4Net, &str)]) -> Option<S
     })
 }
 
-/// What no node could carry out is refused here, before every node fails at it.
+/// Rejects options that no node could apply, before every node fails on them.
 fn check_driver_options(spec: &NetworkSpec) -> Result<(), Error> {
     is_encrypted(&spec.driver_options).map_err(invalid)?;
     chosen_vni(&spec.driver_options).map_err(invalid)?;
     if let Some(mtu) = spec.driver_options.get("com.docker.network.driver.mtu")
         && !mtu.parse::<u32>().is_ok_and(|mtu| (MTU_MIN..=MTU_MAX).contains(&mtu))
     {
-        return Err(invalid(format!("invalid MTU {mtu:?}: it is between {MTU_MIN} and {MTU_MAX}")));
+        return Err(invalid(format!("invalid MTU {mtu:?}: it must be between {MTU_MIN} and {MTU_MAX}")));
     }
     // Most bridge options restrict traffic, and would have no effect here.
     let of_bridges = |option: &&String| option.starts_with("com.docker.network.bridge.");
@@ -248,6 +254,6 @@ mod tests {
             assert!(check(&|spec| spec.ipam = several(other)).unwrap_err().contains(words), "{other}");
         }
         let of_the_mesh = |spec: &mut NetworkSpec| (spec.ingress, spec.ipam) = (true, several("10.0.3.0/24"));
-        assert!(check(&of_the_mesh).unwrap_err().contains("has one subnet"));
+        assert!(check(&of_the_mesh).unwrap_err().contains("can have only one subnet"));
     }
 }

@@ -118,7 +118,7 @@ impl ControlService {
         }
     }
 
-    /// Gives the other managers time to be heard of, and to get their vote, where `node` could not be demoted without them.
+    /// Waits for the other managers to become reachable voters, if `node` could not be demoted without them.
     async fn wait_for_voters(&self, node: &Node) {
         let Some(raft) = &self.raft else { return };
         raft.wait_for_voters().await;
@@ -207,7 +207,7 @@ fn with_route_conflict(mut node: api::Node, clash: Option<String>) -> api::Node 
     node
 }
 
-/// Its role follows when raft has let it go.
+/// The node's role changes once Raft has removed it.
 fn is_being_demoted(node: &Node) -> bool {
     node.role == NodeRole::Manager && node.spec.desired_role == NodeRole::Worker
 }

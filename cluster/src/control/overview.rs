@@ -59,7 +59,7 @@ fn delta_since(before: &View, view: &View) -> Option<WatchSwarmResponse> {
     (!is_same).then_some(news)
 }
 
-/// The objects of those that are there for their users; the ids of the others go to `gone`.
+/// The objects among `ids` that users can see; the other IDs go to `gone`.
 fn collect_changed<K: Ord + Display, V: Clone + Into<T>, T>(
     table: &Table<K, V>,
     ids: &BTreeSet<K>,

@@ -45,7 +45,7 @@ impl ControlService {
         let is_free = |view: &Arc<View>| check_listeners(view, ports, own).is_ok();
         if !is_free(&self.store.view()) {
             let mut views = self.store.watch();
-            // Where it stays so, it is refused.
+            // If the port is still in use afterwards, the request is rejected.
             let _ = self.surroundings.clock.timeout(self.timing.scale(REPORT_MS), views.wait_for(is_free)).await;
         }
     }

@@ -9,7 +9,7 @@ use crate::error::Error;
 use crate::model::{Blob, BlobKind, BlobReference, Network, Node, Service, Task};
 use crate::store::{Table, View};
 
-/// The object whose id it is, else that of the name, else that whose id begins so. `named` are those that have the name.
+/// Finds an object by ID, then by name, then by ID prefix. `named` holds the objects with that name.
 fn find<K: Ord + Borrow<str>, V>(
     kind: &str,
     reference: &str,
@@ -36,7 +36,7 @@ fn find<K: Ord + Borrow<str>, V>(
     }
 }
 
-/// Whether an id is one of those that were asked for: none means all.
+/// Whether `id` passes the filter; an empty filter matches all.
 pub(super) fn matches_id_filter(ids: &BTreeSet<String>, id: &str) -> bool {
     ids.is_empty() || ids.contains(id)
 }

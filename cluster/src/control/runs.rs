@@ -61,7 +61,7 @@ fn run_state(view: &View, tasks: &[&Task]) -> TaskState {
     }
 }
 
-/// Whether its node has gone without having said how it ended.
+/// Whether the task's node disappeared without reporting how the task ended.
 fn is_lost(view: &View, task: &Task) -> bool {
     let is_open = (TaskState::Assigned..=TaskState::Running).contains(&task.state());
     task.state() == TaskState::Orphaned || is_open && view.node_of(task).is_none_or(|node| node.is_down())

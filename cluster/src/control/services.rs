@@ -29,7 +29,7 @@ use crate::model::{
 };
 use crate::store::{View, create, update};
 
-/// The level of the state from which on managers know a longest delay between restarts.
+/// The state schema version from which managers support a maximum restart delay.
 const BACK_OFF_SINCE: u32 = 1;
 
 impl ControlService {
@@ -257,7 +257,7 @@ impl ControlService {
     }
 }
 
-/// The service with its addresses and ports: they come with the change that asks for them, or it is refused.
+/// Allocates the service's addresses and ports in the same change that requests them; fails if that is impossible.
 fn with_allocated_endpoint(view: &View, service: Service, cache: &mut AddressCache) -> Result<Service, Error> {
     let endpoint = allocator::endpoint(view, &service, cache).map_err(Error::conflict)?;
     // A network that is just being made has no addresses yet: the allocator gives them once it has.
@@ -286,7 +286,7 @@ fn check_overlap(view: &View, service: &Service) -> Result<(), Error> {
     Ok(())
 }
 
-/// A job begins when it is made and at every change of it; one with a schedule when it is due, or forced to.
+/// A job starts on creation and on every change; a scheduled job starts when it is due or forced.
 fn start_or_schedule_job(service: &mut Service, previous: Option<&Service>, is_forced: bool, now_ns: i64) {
     if !service.spec.mode.is_job() {
         return;

@@ -10,7 +10,8 @@ use crate::error::Error;
 const PART_BYTES: usize = 1 << 20;
 
 impl ControlService {
-    /// All that was committed before the call, sealed with the caller's key: the swarm's own keys are in it.
+    /// Streams everything committed before the call, encrypted with the caller's key, as it includes the swarm's own
+    /// keys.
     pub(super) async fn save_snapshot(
         &self,
         request: SaveSnapshotRequest,

@@ -179,7 +179,7 @@ fn check_autoscale(spec: &ServiceSpec) -> Result<(), Error> {
     let resources = &spec.task.resources;
     if limits.memory_percent > 0 && resources.limits.memory_bytes == 0 && resources.reservations.memory_bytes == 0 {
         return Err(invalid(
-            "autoscale: a load of memory needs --limit-memory or --reserve-memory, of which it is a part",
+            "autoscale: a memory target is a percentage of --limit-memory or --reserve-memory: set one of them",
         ));
     }
     Ok(())
@@ -229,7 +229,8 @@ fn check_task(view: &View, task: &mut TaskSpec) -> Result<(), Error> {
         if !attachment.virtual_address.is_empty() && !found.is_overlay() {
             let (name, address) = (found.name(), &attachment.virtual_address);
             return Err(invalid(format!(
-                "network {name}: each node gives out its own addresses there: leave out {address}"
+                "network {name}: addresses are assigned by each node, so a virtual IP cannot be set: leave out \
+                 {address}"
             )));
         }
         attachment.target = found.id.clone();
@@ -250,7 +251,7 @@ fn check_placement(placement: &Placement) -> Result<(), Error> {
         }
         if *weight == 0 || weight.unsigned_abs() > AFFINITY_MAX.unsigned_abs() {
             return Err(invalid(format!(
-                "invalid placement preference for service {service}: the weight is between 1 and {AFFINITY_MAX}"
+                "invalid placement preference for service {service}: the weight must be between 1 and {AFFINITY_MAX}"
             )));
         }
     }
@@ -311,7 +312,7 @@ fn check_resources(requirements: &ResourceRequirements) -> Result<(), Error> {
         return Err(refused(limits::LimitError::SwapWithoutMemory));
     }
     if requirements.swap_bytes.is_some_and(|swap| swap < -1) {
-        return Err(invalid("the limit of swap is a number of bytes, or -1 for none"));
+        return Err(invalid("invalid swap limit: expected a number of bytes, or -1 for unlimited"));
     }
     limits::check_swappiness(requirements.memory_swappiness).map_err(refused)?;
     if requirements.limit_pids < 0 {
@@ -340,7 +341,7 @@ fn check_update(update: Option<&UpdateConfig>) -> Result<(), Error> {
 fn check_endpoint(endpoint: &EndpointSpec) -> Result<(), Error> {
     if endpoint.mode == EndpointMode::Dnsrr && endpoint.balance != Balance::default() {
         return Err(invalid(
-            "EndpointSpec: nothing balances connections in dnsrr mode: clients choose among the addresses",
+            "EndpointSpec: a balancing method cannot be used in dnsrr mode: clients choose among the addresses",
         ));
     }
     check_idle_timeout(endpoint)?;
@@ -353,7 +354,10 @@ fn check_endpoint(endpoint: &EndpointSpec) -> Result<(), Error> {
             )));
         }
         if !port.host_ip.is_empty() && port.host_ip.parse::<IpAddr>().is_err() {
-            return Err(invalid(format!("invalid host address {:?}: it is one of the nodes', or none", port.host_ip)));
+            return Err(invalid(format!(
+                "invalid host address {:?}: specify an IP address of a node, or omit it",
+                port.host_ip
+            )));
         }
         let ingress = port.is_ingress();
         if ingress && endpoint.mode == EndpointMode::Dnsrr {
@@ -381,7 +385,7 @@ fn check_idle_timeout(endpoint: &EndpointSpec) -> Result<(), Error> {
     }
     if !IDLE_TIMEOUT_NS.contains(&endpoint.idle_timeout_ns) {
         return Err(invalid(
-            "EndpointSpec: an idle timeout is between a second and 30 days, or 0 for the kernel's own",
+            "EndpointSpec: the idle timeout must be between a second and 30 days, or 0 for the kernel's default",
         ));
     }
     if endpoint.mode == EndpointMode::Dnsrr {
@@ -392,9 +396,7 @@ fn check_idle_timeout(endpoint: &EndpointSpec) -> Result<(), Error> {
     }
     // Only IPVS counts connections, and it has one time-out for those of all services.
     if endpoint.balance == Balance::LeastConnections {
-        return Err(invalid(
-            "EndpointSpec: least-connections and an idle timeout cannot be had together: leave out one",
-        ));
+        return Err(invalid("EndpointSpec: least-connections and an idle timeout cannot be combined: leave out one"));
     }
     Ok(())
 }
@@ -483,11 +485,11 @@ mod tests {
                 s.endpoint =
                     EndpointSpec { mode: EndpointMode::Dnsrr, balance: Balance::Source, ..EndpointSpec::default() };
             },
-            "nothing balances connections in dnsrr mode",
+            "a balancing method cannot be used in dnsrr mode",
         );
         let idle = |balance, idle_timeout_ns| EndpointSpec { balance, idle_timeout_ns, ..EndpointSpec::default() };
         refused(&|s| s.endpoint = idle(Balance::Source, 999_999_999), "between a second and 30 days");
-        refused(&|s| s.endpoint = idle(Balance::LeastConnections, 1_000_000_000), "cannot be had together");
+        refused(&|s| s.endpoint = idle(Balance::LeastConnections, 1_000_000_000), "cannot be combined");
         refused(&|s| s.task.container.image.clear(), "image reference must be provided");
         refused(
             &|s| {
@@ -519,7 +521,7 @@ mod tests {
         refused(&|s| s.task.placement.spread = vec!["node.shoe".into()], "'spread=node.shoe'");
         refused(
             &|s| s.task.placement.affinities = vec![Affinity { service: "db".into(), weight: 0 }],
-            "the weight is between 1 and 1000",
+            "the weight must be between 1 and 1000",
         );
         refused(&|s| s.task.resources.reservations.generic = [("GPU".into(), 0)].into(), "must be at least 1");
         refused(

@@ -26,7 +26,7 @@ impl ControlService {
         let life = life.transpose()?;
         if request.uses == Some(0) || (request.uses.is_none() && life.is_none()) {
             return Err(Error::bad_argument(
-                "a further join token needs a limit: a time to live, or how often it may be used",
+                "an additional join token needs a limit: specify a time to live or a number of uses",
             ));
         }
         let now_ns = self.surroundings.clock.now_ns();

@@ -140,7 +140,7 @@ fn carry_into_rollback_spec(back: &mut ServiceSpec, present: &ServiceSpec, wante
     }
 }
 
-/// How the update of what is `stored` stands after a change that replaces no task.
+/// The update status of `stored` after a change that replaces no task.
 fn continued_update_status(
     view: &View,
     stored: &Service,
@@ -192,7 +192,7 @@ pub(super) fn promote_canary(stored: &Service) -> Result<Service, Error> {
     Ok(Service { update_status: Some(status), ..stored.clone() })
 }
 
-/// The service with an update taken back that is not through.
+/// The service with its unfinished update rolled back.
 pub(super) fn abort_update(view: &View, stored: &Service, now_ns: i64) -> Result<Service, Error> {
     match stored.update_state() {
         UpdateState::Updating | UpdateState::Paused | UpdateState::Canary => {

@@ -51,7 +51,7 @@ async fn stream_usage(
     }
 }
 
-/// What is asked for. Pure.
+/// Selects the services or nodes to report on. Pure.
 struct UsageFilter {
     scope: UsageScope,
     /// Ids of services or nodes; empty: all.

@@ -97,7 +97,7 @@ fn relabelled(stored: &Blob, given: Option<&Annotations>) -> Result<Blob, Error>
     Ok(Blob { annotations, ..stored.clone() })
 }
 
-/// The version that is asked for, 0 being the newest before the one in force.
+/// The requested version; 0 means the newest one before the current version.
 fn rollback_version(blob: &Blob, wanted: u64) -> Result<u64, Error> {
     let (kind, name, present) = (blob.kind, blob.name(), blob.version);
     let mut numbers = blob.versions.iter().map(|version| version.number);
@@ -130,7 +130,7 @@ fn unchanged(blob: &Blob) -> VersionChange {
     (Vec::new(), VersionResult { version: blob.version, service_ids: Vec::new() })
 }
 
-/// Gives the version that was in force already to services that have been rolled back to another one.
+/// Reapplies the current version to services that were rolled back to another one.
 fn reapply_version(view: &View, blob: Blob, except: &[String], now_ns: i64) -> VersionChange {
     let nothing = unchanged(&blob);
     // One of them is the blob's own.

@@ -36,13 +36,13 @@ impl From<AssignmentUpdate> for SplicedAssignments {
 /// What was sent to a node in this session.
 #[derive(Debug, Default)]
 pub(crate) struct SentAssignments {
-    /// What only this node is told.
+    /// The assignments specific to this node.
     own: Assignments,
-    /// The version at which that was looked at; 0: it has to be.
+    /// The version at which they were computed; 0 forces a recomputation.
     looked_at: u64,
     /// Of the networks that it carries, as it knows them.
     tables: BTreeMap<NetworkId, Table>,
-    /// Of its last message, held for the nodes that are told the same after it.
+    /// Changes in its last message, cached for other nodes that get the same ones.
     shared: Vec<EncodedChanges>,
     /// The number of the set that it knows.
     pub(crate) sequence: u64,
@@ -63,8 +63,7 @@ impl SentAssignments {
         self.shared.clear();
     }
 
-    /// What has to be sent so that the node knows all that `tables` say to it, or the first part of it; `None` if it
-    /// does.
+    /// The next update that brings the node in line with `tables`, or its first part; `None` if the node is up to date.
     pub(crate) fn advance(&mut self, tables: &Tables, node_id: &str) -> Option<AssignmentUpdate> {
         let mut changes = Vec::new();
         if self.has_more || self.looked_at == 0 || self.looked_at < tables.own_changed_at(node_id) {

@@ -34,7 +34,7 @@ pub(super) struct ApplyProgress {
 }
 
 impl ApplyProgress {
-    /// Of a node that has been told nothing.
+    /// Progress of a node that has been sent nothing.
     pub(super) fn new(acknowledges: bool) -> Self {
         Self { acknowledges, ..Self::default() }
     }
@@ -60,7 +60,7 @@ impl ApplyProgress {
         }
     }
 
-    /// Whether it has applied, or at least been told, all that tables of `version` say.
+    /// Whether the node has applied, or at least been sent, the tables of `version`.
     fn has_reached(&self, version: u64) -> bool {
         self.told >= version && self.pending.front().is_none_or(|(behind, _)| *behind >= version)
     }
@@ -87,8 +87,8 @@ async fn wait_for_version(
 }
 
 impl Shared {
-    /// Returns when every node in session sends new connections past the task, which is known to the store to be stopping;
-    /// true if some node does not tell, or not in time.
+    /// Waits until no node in session sends new connections to the task, which the store records as stopping. Returns
+    /// true if some node does not acknowledge, or not in time.
     pub(super) async fn drained(&self, task: &Arc<Task>) -> bool {
         let version = self.store.view().version();
         let mut newest = self.tables.subscribe();

@@ -8,7 +8,7 @@ use tonic::Status;
 use super::Shared;
 use crate::transport::Caller;
 
-/// Between two looks at the session, milliseconds before they are scaled: a small part of the time that a node has to return.
+/// Session poll interval in milliseconds before scaling: a small part of the time a node has to reconnect.
 const POLL_INTERVAL_MS: u64 = 100;
 /// Beyond the time in which a dead connection is found, and within that which an agent waits for its answer; likewise.
 const MARGIN_MS: u64 = 500;
@@ -35,7 +35,8 @@ impl Shared {
         Ok(())
     }
 
-    /// From where, if it is. A manager that calls from where raft knows it is the original, whichever came first.
+    /// The address of a conflicting session, if any. A manager that calls from its Raft address is the original,
+    /// whichever came first.
     fn in_session_elsewhere(&self, caller: &Caller) -> Option<String> {
         let view = self.store.view();
         let node = view.nodes().get(&caller.node_id)?;

@@ -17,7 +17,7 @@ use crate::model::{Assignment, AssignmentKey, Batch, Change, Node, NodeId};
 
 /// What a node was sent is compared with what is now so often, though nothing concerns it.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// So many nodes get their complete set at once: it may be as large as a network, and everything else has to go on.
+/// Maximum concurrent full syncs: a complete set may be as large as a network, and other work must continue.
 pub(super) const FULL_SYNCS_MAX: usize = 2;
 
 type Sender<T> = mpsc::Sender<Result<T, Status>>;
@@ -100,7 +100,7 @@ impl SessionSnapshot {
         Self { object: object.clone(), node, common: tables.common().clone(), encrypts, is_looked_at }
     }
 
-    /// Whether nothing of what it tells has been written since.
+    /// Whether nothing in the snapshot has been written since.
     fn is_up_to_date(&self, tables: &Tables, object: &Arc<Node>, is_looked_at: bool) -> bool {
         Arc::ptr_eq(&self.object, object)
             && Arc::ptr_eq(&self.common, tables.common())

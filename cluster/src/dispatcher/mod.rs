@@ -53,7 +53,7 @@ use sessions::Sessions;
 use status::Reports;
 use tables::Tables;
 
-/// How often heartbeats are looked at, where nothing is due before.
+/// How often heartbeats are checked, unless a deadline comes earlier.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Status message of each node when most nodes miss their heartbeats at once.
 const MASS_FAILURE_MESSAGE: &str =
@@ -63,7 +63,7 @@ const MASS_FAILURE_MESSAGE: &str =
 const AGENT_RESTART_MESSAGE: &str = "its agent stops to start again";
 /// Messages on their way to a node; a slower reader holds up only its own stream.
 const STREAM_DEPTH: usize = 4;
-/// The level of the state from which on managers know what nodes report of their networks.
+/// The state schema version from which managers support node network reports.
 const REPORTS_SINCE: u32 = 1;
 
 /// Finds out whether nodes are silent because this manager could not be called.
@@ -87,7 +87,7 @@ struct Shared {
     usages: usage::Usages,
     loads: usage::Loads,
     looks: UsageHub,
-    /// What the nodes are told, at the newest version that was worked out.
+    /// The state distributed to nodes, at the newest computed version.
     tables: watch::Sender<Arc<Tables>>,
     complete_sets: Semaphore,
     complaints: LogThrottle,
@@ -196,7 +196,7 @@ impl Shared {
         let sessions = self.sessions.clone();
         let doubted = self.nodes.apply(ids, move |node| {
             if !sessions.has_session(&node.id) && node.status.state == NodeState::Ready {
-                set_state(node, NodeState::Unknown, "the swarm has a new leader: waiting for the node", now_ns);
+                set_state(node, NodeState::Unknown, "waiting for the node to reconnect after a leader change", now_ns);
             }
         });
         if let Err(error) = doubted.await {
@@ -243,8 +243,8 @@ impl Shared {
     async fn mark_unknown(&self, silent: &[NodeId]) {
         tracing::warn!(
             silent = silent.len(),
-            "more than half of the nodes give no sign of life: this manager's own network may be the reason, so they are \
-             given up later, and step by step"
+            "more than half of the nodes missed their heartbeats; this manager's own network may be at fault, so \
+             they will be marked down later and gradually"
         );
         let now_ns = self.surroundings.clock.now_ns();
         let sessions = self.sessions.clone();
@@ -381,7 +381,7 @@ impl Shared {
     fn reject_foreign_task(&self, node: &NodeId, task: &str) -> Status {
         let reason = format!("task {task} is not assigned to node {node}");
         if let Some(unsaid) = self.complaints.should_log(None, node.as_str()) {
-            tracing::warn!(node.id = %node, reason, unsaid, "refused what a node reports");
+            tracing::warn!(node.id = %node, reason, unsaid, "rejected a status report for another node's task");
         }
         Status::permission_denied(reason)
     }
@@ -516,7 +516,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         if store.level() > session.level && !returns {
             // What had to be left out of its registration can be stored now.
             return Err(Status::failed_precondition(
-                "all managers have been upgraded since the node came: register again",
+                "all managers have been upgraded since this node registered: register again",
             ));
         }
         let view = store.view();
@@ -577,7 +577,8 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let caller = caller(&request)?;
         let AppliedRequest { session_id, set } = request.into_inner();
         let session = self.shared.sessions.get(&caller.node_id, &session_id)?;
-        let number = set.parse().map_err(|_| Status::invalid_argument(format!("{set:?} is no set of assignments")))?;
+        let number =
+            set.parse().map_err(|_| Status::invalid_argument(format!("invalid assignment set number {set:?}")))?;
         session.progress.send_modify(|progress| progress.record_applied(number));
         Ok(Response::new(AppliedResponse {}))
     }

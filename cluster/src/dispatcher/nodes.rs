@@ -70,7 +70,7 @@ impl NodeChanges {
         }
     }
 
-    /// Refuses what waits, and what comes.
+    /// Rejects pending and future changes.
     pub(super) fn close(&self) {
         *self.lock() = None;
     }

@@ -43,7 +43,7 @@ pub(super) struct Session {
     pub ended: CancellationToken,
     /// Signals them that there is something new for the node.
     pub news: watch::Sender<()>,
-    /// What it has applied of what it was told.
+    /// How much of what was sent the node has applied.
     pub progress: watch::Sender<ApplyProgress>,
     /// How new the parts of the state could be that its registration wrote.
     pub level: u32,
@@ -94,11 +94,11 @@ struct Entry {
     line: ConnectionLiveness,
     /// From where it has registered. The store knows that later, or never.
     from: Option<IpAddr>,
-    /// Since when its time is over, and it is not given up, as too many others are silent.
+    /// Since when it has timed out without being marked down, because too many others are silent.
     doubted: Option<Instant>,
     /// When it was given up, for as long as that counts.
     given_up: Option<Instant>,
-    /// It said that it stops to start again.
+    /// Its agent announced a restart.
     returns: bool,
     registrations: VecDeque<Instant>,
     /// Under which those were made.
@@ -320,7 +320,7 @@ impl Sessions {
         });
     }
 
-    /// A node that is expected has had its time, unless it has come.
+    /// Expires an expected node at once, unless it has registered.
     pub(super) fn expire_now(&self, node: &NodeId) {
         let now = self.now();
         self.with(|nodes| {
@@ -417,7 +417,7 @@ impl Sessions {
         });
     }
 
-    /// Whether the node's time is over, and it is not given up.
+    /// Whether the node has timed out but is not marked down yet.
     pub(super) fn is_suspected(&self, node: &NodeId) -> bool {
         self.with(|nodes| nodes.get(node).is_some_and(|entry| entry.doubted.is_some()))
     }

@@ -52,7 +52,7 @@ impl Reports {
         receiver
     }
 
-    /// Commits all that waits, and answers those who sent it.
+    /// Commits all pending reports and responds to their senders.
     pub(crate) async fn flush(&self, store: &dyn Store, clock: &dyn Clock) {
         let Waiting { newest, answers } =
             std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner));

@@ -115,7 +115,7 @@ impl Table {
     }
 }
 
-/// What every node is told of the swarm.
+/// The swarm settings sent to every node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct ClusterSettings {
     /// Where the managers are.
@@ -162,13 +162,13 @@ impl ClusterSettings {
     }
 }
 
-/// All that nodes are told, at one version of the store. A clone costs nothing.
+/// Everything sent to nodes, at one store version. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Tables {
     view: Arc<View>,
     common: Arc<ClusterSettings>,
     by_network: OrdMap<NetworkId, Table>,
-    /// The version that changed last what only this node is told.
+    /// The version in which each node's own assignments last changed.
     own: OrdMap<NodeId, u64>,
     /// Nodes that are not there were changed in this version or before.
     begun: u64,
@@ -180,7 +180,7 @@ impl Tables {
         &self.view
     }
 
-    /// What every node is told. The same `Arc` for as long as that does not change.
+    /// The settings sent to every node. The same `Arc` until they change.
     pub(crate) fn common(&self) -> &Arc<ClusterSettings> {
         &self.common
     }
@@ -190,12 +190,13 @@ impl Tables {
         self.by_network.get(network)
     }
 
-    /// The version in which what only this node is told changed last, or a later one.
+    /// The version in which this node's own assignments last changed, or a later one.
     pub(crate) fn own_changed_at(&self, node_id: &str) -> u64 {
         self.own.get(node_id).copied().unwrap_or(self.begun)
     }
 
-    /// What only this node is told: its tasks, with what they find as files, and the networks on which it has an address.
+    /// The assignments specific to this node: its tasks, their secrets and configs, and the networks on which it has an
+    /// address.
     pub(crate) fn own_assignments(&self, node_id: &str) -> Assignments {
         let view = &self.view;
         let tasks = || view.tasks_of_node(node_id).filter(|task| task.state() >= TaskState::Assigned);
@@ -379,7 +380,7 @@ fn include_objects_of_moved_nodes(before: &View, view: &View, changed: &mut Chan
     changed.attachments.extend(theirs.map(|attachment| attachment.id.clone()));
 }
 
-/// The task before and after, if its nodes have to be told of the difference. What a node reports is no news to it.
+/// The task before and after, if the change must be sent to its nodes. A node's own reports are not sent back.
 fn tasks_to_resend<'a>(
     before: Option<&'a Arc<Task>>,
     after: Option<&'a Arc<Task>>,

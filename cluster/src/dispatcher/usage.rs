@@ -11,15 +11,15 @@ use crate::model::{Load, Mode, NodeId, Service, TaskId};
 use crate::store::{ProposeError, ServiceGroup, View, update};
 use crate::usage::filter_own_tasks;
 
-/// So many heartbeats lie between two looks.
+/// Heartbeat periods between two evaluations.
 const HEARTBEATS_PER_EVALUATION: u32 = 3;
 
-/// The newest measurement of each task that was told since the last look.
+/// The newest sample of each task reported since the last evaluation.
 #[derive(Debug, Default)]
 pub(super) struct Usages(Mutex<BTreeMap<TaskId, TaskUsage>>);
 
 impl Usages {
-    /// Remembers what a node tells of its own tasks.
+    /// Records the usage that a node reports for its own tasks.
     pub(super) fn record(&self, view: &View, node: &NodeId, told: Vec<TaskUsage>) {
         if told.is_empty() {
             return;
@@ -53,7 +53,7 @@ impl Loads {
     }
 }
 
-/// The tasks of which a node is to tell what they use.
+/// The tasks whose usage the node must report.
 pub(super) fn measured_tasks(view: &View, node: &NodeId) -> Vec<String> {
     let follows = |id: &str| view.services().get(id).is_some_and(|service| service.spec.autoscale.is_some());
     if view.services_in(&ServiceGroup::Autoscaled).next().is_none() {

@@ -31,7 +31,7 @@ impl Broker {
         Self { store, clock, places: Arc::default() }
     }
 
-    /// The nodes that have a task's image, as far as they have told.
+    /// The nodes that have reported having a task's image.
     pub(crate) fn nodes_with_image(&self, image: &str) -> BTreeSet<NodeId> {
         let Some(digest) = digest_of(image) else { return BTreeSet::new() };
         self.places().holders_and_downloaders(digest).0.into_iter().cloned().collect()
@@ -75,7 +75,7 @@ fn have_same_platform(one: &Node, other: &Node) -> bool {
     one.os.eq_ignore_ascii_case(&other.os) && architecture(&one.architecture) == architecture(&other.architecture)
 }
 
-/// Its host name, as far as it has told one.
+/// The node's host name, or its ID if it has reported none.
 fn name_of(node: &Node) -> &str {
     if node.hostname().is_empty() { node.id.as_str() } else { node.hostname() }
 }

@@ -117,7 +117,7 @@ impl ImageExchange {
             let leader = session.wait_for(Option::is_some).await.map(|now| now.as_ref().map(of));
             let Ok(Some(leader)) = leader else { return };
             let now = (leader, self.shared.shelf.images().await);
-            // Noted before: whatever the leader forgets meanwhile is told again.
+            // Recorded first, so that anything the leader forgets meanwhile is reported again.
             let before = self.shared.last_report().replace(now.clone());
             if before.as_ref() != Some(&now) && !self.report_images(now.1).await {
                 *self.shared.last_report() = None;
@@ -277,7 +277,8 @@ impl Layers for ImageExchange {
         let caller = caller.ok_or_else(|| Status::unauthenticated("a certificate of the swarm is needed"))?;
         let FetchLayerRequest { image, digest } = request.into_inner();
         let place = self.shared.sending.clone().try_acquire_owned();
-        let place = place.map_err(|_| Status::resource_exhausted("this node serves too many others"))?;
+        let place = place
+            .map_err(|_| Status::resource_exhausted("this node has reached its limit of concurrent image uploads"))?;
         let asked = AuthorizeImageRequest { node_id: caller.node_id.to_string(), image: image.clone() };
         if !self.shared.call_with_timeout(self.shared.leader().await?.authorize(asked)).await?.allowed {
             return Err(Status::permission_denied(format!("no task of node {} needs image {image}", caller.node_id)));

@@ -106,7 +106,7 @@ impl LogBroker {
         Ok(Box::pin(ReceiverStream::new(receiver)))
     }
 
-    /// The way for orders to a node whose agent listens.
+    /// The request channel to a node whose agent is listening.
     pub(super) fn node_sender(&self, node: &NodeId) -> Option<NodeSender> {
         self.shared.nodes().get(node).map(|listener| listener.sender.clone())
     }

@@ -81,9 +81,9 @@ pub(super) struct Reader {
     patient_until: Instant,
     /// A node is being waited for.
     awaits: bool,
-    /// Tasks to be asked for again at the next look.
+    /// Tasks to subscribe to again at the next poll.
     early: Vec<TaskId>,
-    /// When the next look is due.
+    /// When the next poll is due.
     look_at: Instant,
     /// By subscription.
     open: BTreeMap<String, Subscription>,

@@ -89,7 +89,7 @@ impl LogBroker {
         }
     }
 
-    /// The way for orders to a node, once it listens.
+    /// The request channel to a node, once it is listening.
     async fn wait_for_listener(&self, node: &NodeId) -> NodeSender {
         loop {
             match self.node_sender(node).filter(|orders| !orders.is_closed()) {

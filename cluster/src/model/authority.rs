@@ -23,7 +23,7 @@ impl RootCa {
         signer.key_pem.is_empty() && !signer.cert_pem.is_empty()
     }
 
-    /// Whom every node is to trust now (PEM).
+    /// The root certificates that every node must trust now (PEM).
     pub(crate) fn trusted_pem(&self) -> Vec<u8> {
         let next = self.next().map(|next| next.cert_pem.as_slice()).unwrap_or_default();
         [&self.cert_pem, next].concat()

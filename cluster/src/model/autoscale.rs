@@ -70,7 +70,7 @@ fn replicas_for_load(limits: &Autoscale, load: Load, running: u64) -> u64 {
 }
 
 impl Service {
-    /// How many tasks it has where its specification asks for so many.
+    /// The replica count after autoscaling, given the count in the spec.
     pub fn scaled(&self, replicas: u64) -> u64 {
         let Some(limits) = &self.spec.autoscale else { return replicas };
         let wanted = self.autoscale.map_or(replicas, |status| status.replicas);

@@ -27,10 +27,13 @@ pub enum ConstraintError {
     #[error("invalid constraint '{0}': the value may have letters, digits and -_.:/*, and must not be empty")]
     Value(String),
     /// Only labels are numbers, and only numbers are more or less.
-    #[error("invalid constraint '{0}': >, >=, < and <= compare a label of the node or its engine with a number")]
+    #[error(
+        "invalid constraint '{0}': >, >=, < and <= can only compare a label of the node or its engine with a \
+             number"
+    )]
     Number(String),
     /// Neither an address nor a network.
-    #[error("invalid constraint '{0}': node.ip is compared with an address or a network, as in 10.1.0.0/16")]
+    #[error("invalid constraint '{0}': node.ip must be compared with an address or a network, as in 10.1.0.0/16")]
     Address(String),
 }
 

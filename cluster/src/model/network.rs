@@ -43,7 +43,7 @@ pub struct Network {
     pub ipam: Vec<IpamConfig>,
     /// VXLAN id that the allocator gave; 0 before.
     pub vni: u32,
-    /// `network rm` was asked: it goes with its last user.
+    /// `network rm` was requested: the network is deleted when its last user is gone.
     pub pending_delete: bool,
     /// Why the allocator could not give it what it needs ("" when it could).
     pub allocation_error: String,

@@ -49,7 +49,7 @@ pub struct Node {
     pub meta: Meta,
     /// What the user wants.
     pub spec: NodeSpec,
-    /// What it tells of itself; `None` before it first registered.
+    /// Its self-description; `None` before it first registered.
     pub description: Option<NodeDescription>,
     /// Whether it is alive.
     pub status: NodeStatus,
@@ -61,7 +61,7 @@ pub struct Node {
     pub attachments: Vec<NodeAttachment>,
     /// Address (no port) to which the other nodes send VXLAN.
     pub data_path_addr: String,
-    /// Who signed its certificate and whom it trusts; `None` before it told.
+    /// The signer of its certificate and its trusted roots; `None` until it reports them.
     pub authority: Option<NodeAuthority>,
     /// What is in the way of the swarm's networks there; `None` if nothing ever was.
     pub network_report: Option<NetworkReport>,
@@ -125,7 +125,7 @@ impl Node {
         self.status.state == NodeState::Down
     }
 
-    /// Whether it has said that it leaves the swarm. It never comes back as the same.
+    /// Whether it has announced leaving the swarm. It never returns with the same ID.
     pub(crate) fn has_left(&self) -> bool {
         self.is_down() && self.status.message == Self::LEFT_MESSAGE
     }

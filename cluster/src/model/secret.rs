@@ -28,7 +28,7 @@ pub(crate) struct Blob {
     pub versions: Vec<BlobVersion>,
     /// The number of the version in force.
     pub version: u64,
-    /// How running tasks heard of that, as [`BlobReference::on_change`]; "": as their services say.
+    /// How running tasks were notified of that version, as [`BlobReference::on_change`]; "": as their services specify.
     pub on_change: String,
 }
 
@@ -51,8 +51,8 @@ impl Blob {
         self.versions.iter().find(|version| version.number == number)
     }
 
-    /// What a node is told of the version that a reference names, 0 being the one in force; `None` if that is no longer
-    /// kept.
+    /// The assignment sent to a node for the referenced version, 0 being the current one; `None` if that version is no
+    /// longer stored.
     pub(crate) fn to_assigned(&self, version: u64) -> Option<AssignedBlob> {
         let found = self.version(if version == 0 { self.version } else { version })?;
         let is_in_force = found.number == self.version;
@@ -95,7 +95,7 @@ impl BlobReference {
         !self.on_change.is_empty()
     }
 
-    /// The signal that tells the program that the file holds this now.
+    /// The signal that notifies the process of the file's new content.
     pub fn signal<'a>(&'a self, new: &'a AssignedBlob) -> Option<&'a str> {
         let on_change = if new.on_change.is_empty() { &self.on_change } else { &new.on_change };
         on_change.strip_prefix("signal=")

@@ -143,9 +143,9 @@ pub struct ServiceSpec {
     pub task: TaskSpec,
     /// How many of them.
     pub mode: Mode,
-    /// How it is changed; `None` where the user said nothing.
+    /// The update configuration; `None` if unspecified.
     pub update: Option<UpdateConfig>,
-    /// How a change is taken back; `None` where the user said nothing.
+    /// The rollback configuration; `None` if unspecified.
     pub rollback: Option<UpdateConfig>,
     /// How it is to be reached.
     pub endpoint: EndpointSpec,
@@ -208,7 +208,7 @@ pub struct Service {
     pub endpoint: Option<Endpoint>,
     /// How the last update went; `None` if there was none.
     pub update_status: Option<UpdateStatus>,
-    /// `service rm` was asked: its tasks stop, then it goes.
+    /// `service rm` was requested: its tasks stop, then it is deleted.
     pub pending_delete: bool,
     /// Why the allocator could not give it what it needs ("" when it could).
     pub allocation_error: String,

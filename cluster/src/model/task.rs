@@ -96,7 +96,7 @@ pub struct TaskSpec {
     pub container: ContainerSpec,
     /// What it may use.
     pub resources: ResourceRequirements,
-    /// When it is made again; `None` where the user said nothing.
+    /// The restart policy; `None` if unspecified.
     pub restart: Option<RestartPolicy>,
     /// Where it may go.
     pub placement: Placement,
@@ -199,7 +199,7 @@ pub struct NetworkAttachment {
     pub aliases: Vec<String>,
 }
 
-/// One run of a container in a place of its service.
+/// One run of a container in a slot of its service.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Task {
     /// Which.
@@ -212,7 +212,7 @@ pub struct Task {
     pub spec_version: u64,
     /// Whose it is.
     pub service_id: ServiceId,
-    /// 1..n for replicated services and jobs; 0 for global ones, whose place is the node.
+    /// 1..n for replicated services and jobs; 0 for global ones, whose slot is the node.
     pub slot: u64,
     /// Where it is; empty before it was placed.
     pub node_id: NodeId,
@@ -228,7 +228,7 @@ pub struct Task {
     pub networks: Vec<NetworkAttachment>,
     /// Copy of the service's endpoint when the task was allocated (ports to open).
     pub endpoint: Endpoint,
-    /// Of this place: restarts so far within the policy's window (nanoseconds since the epoch).
+    /// Restarts of this slot within the policy's window (nanoseconds since the epoch).
     pub restarts_ns: Vec<i64>,
     /// Not to be made RUNNING before this time (nanoseconds since the epoch), 0 when at once.
     pub not_before_ns: i64,
@@ -238,7 +238,7 @@ pub struct Task {
     pub waiting_since_ns: i64,
     /// Raft index of the state for which it was made; 0 where an older release made it.
     pub made_at_version: u64,
-    /// So many tasks of its place failed in a row before it.
+    /// Consecutive failures in its slot before this task.
     pub failures: u32,
     /// Of a job: the iteration to which it belongs.
     pub job_iteration: Option<u64>,
@@ -262,7 +262,7 @@ impl Task {
         self.spec.log_driver.as_ref().or(self.default_log_driver.as_ref())
     }
 
-    /// The place that it fills.
+    /// The slot that it fills.
     pub fn task_slot(&self) -> TaskSlot {
         if self.slot == 0 { TaskSlot::Node(self.node_id.clone()) } else { TaskSlot::Slot(self.slot) }
     }
@@ -273,7 +273,7 @@ impl Task {
         self.task_slot()
     }
 
-    /// Orders the tasks of a place, oldest first, whatever the clocks of the leaders say that made them.
+    /// Orders the tasks of a slot, oldest first, regardless of the clocks of the leaders that created them.
     pub fn age(&self) -> (u64, i64, &TaskId) {
         (self.made_at_version, self.meta.created_at_ns, &self.id)
     }
@@ -303,7 +303,7 @@ impl Task {
         Some(task)
     }
 
-    /// How many tasks of its place have failed in a row, this one included.
+    /// Consecutive failures in its slot, this task included.
     pub(crate) fn failures_so_far(&self) -> u32 {
         match self.state() {
             TaskState::Complete => 0,

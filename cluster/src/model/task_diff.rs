@@ -139,7 +139,7 @@ fn spec_updated_in_place(wanted: &TaskSpec, task: &Task, node: Option<&Node>) ->
     for (present, wanted) in containers {
         present.iter_mut().zip(wanted).for_each(|(present, wanted)| update_file_version(present, wanted));
     }
-    // A node that does not answer goes by what it was told before.
+    // An unreachable node still follows its previous assignment.
     if task.node_id.is_empty() || node.is_some_and(|node| !node.is_down()) {
         spec.single = wanted.single;
     }

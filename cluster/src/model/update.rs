@@ -88,7 +88,7 @@ impl Service {
         (is_on && !promoted && canary > 0).then(|| usize::try_from(canary).unwrap_or(usize::MAX))
     }
 
-    /// The id of the node on which the tasks of a place have to be, if there is but one.
+    /// The ID of the node on which a slot's tasks must run, if there is only one.
     pub(crate) fn required_node<'a>(&'a self, place: &'a TaskSlot) -> Option<&'a str> {
         match place {
             TaskSlot::Node(id) => Some(id.as_str()),
@@ -113,7 +113,8 @@ impl Service {
         self.phase() == Phase::Paused || self.canary().is_some()
     }
 
-    /// The service as it was before its canary, or before an update that `has_failed`: from that, other places are still filled.
+    /// The service as it was before its canary, or before an update that `has_failed`. Other slots are still filled
+    /// from it.
     pub(crate) fn before_update(&self, has_failed: bool) -> Option<Self> {
         let is_unproved = self.canary().is_some() || has_failed;
         let spec = self.previous_spec.as_ref().filter(|_| is_unproved)?.clone();

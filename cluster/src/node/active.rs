@@ -347,7 +347,7 @@ impl ActiveNode {
         Ok(Some(warnings.join("; ")).filter(|warning| !warning.is_empty()))
     }
 
-    /// Whether it was told to end, and does nothing any more.
+    /// Whether it has been stopped.
     pub(super) fn is_stopped(&self) -> bool {
         self.stop.is_cancelled()
     }
@@ -372,7 +372,10 @@ impl ActiveNode {
                 match DispatcherClient::new(channel).sign_off(api::SignOffRequest {}).await {
                     Ok(_) => return Ok(()),
                     Err(status) => {
-                        tracing::debug!(reason = crate::transport::describe_status(&status), "not signed off there")
+                        tracing::debug!(
+                            reason = crate::transport::describe_status(&status),
+                            "cannot notify this manager that the node is leaving"
+                        )
                     }
                 }
                 self.managers.fail_over();
@@ -382,7 +385,7 @@ impl ActiveNode {
         let asked = self.clock().timeout(self.config.timing.scale(3000), asking).await;
         match asked.unwrap_or_else(|_| Err("no answer in time".into())) {
             Ok(()) => self.clock().sleep(crate::agent::DRAIN_DEFAULT).await,
-            Err(reason) => tracing::info!(reason, "left without signing off"),
+            Err(reason) => tracing::info!(reason, "left the swarm without notifying the leader"),
         }
     }
 
@@ -555,7 +558,7 @@ impl ActiveNode {
         }
     }
 
-    /// Follows what the leader says of this node: its role, and who the managers are.
+    /// Applies the leader's session messages: this node's role and the list of managers.
     async fn reconcile_role(self: Arc<Self>) {
         let mut session = self.session.subscribe();
         let mut delay = self.config.timing.scale(100);

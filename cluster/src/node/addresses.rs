@@ -37,7 +37,7 @@ impl AddressChange {
     }
 }
 
-/// Looks at the machine.
+/// Compares the stored addresses with the host's current ones.
 pub(super) fn detect_change(state: &State) -> AddressChange {
     let others = state.managers.iter().filter(|manager| manager.addr != state.advertise_addr);
     let target = others.filter_map(|manager| manager.addr.parse().ok()).next().unwrap_or(ROUTE_PROBE_ADDR);

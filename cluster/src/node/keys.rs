@@ -103,7 +103,7 @@ impl Keys {
         Ok(Self { path, disk: Arc::new(disk), lock: watch::Sender::new(lock) })
     }
 
-    /// Those that seal the other files.
+    /// The keys that encrypt the other files.
     pub(super) fn disk(&self) -> Arc<DiskKey> {
         self.disk.clone()
     }

@@ -405,7 +405,7 @@ fn clear_untouched_if(mut status: Status, touched: bool) -> Status {
 
 /// A request that was passed on without getting an answer.
 enum ForwardFailure {
-    /// It did not reach anybody.
+    /// It was not delivered.
     Never,
     /// It may have been carried out.
     Unknown,

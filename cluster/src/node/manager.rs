@@ -229,7 +229,7 @@ async fn join_raft(
     }
 }
 
-/// Tells the others where this member is now, if it has moved while it was away.
+/// Announces this member's address to the others, if it changed while the member was down.
 async fn announce_address(
     raft: &Arc<RaftNode>,
     parts: &ManagerDeps,
@@ -249,7 +249,10 @@ async fn announce_address(
             Ok(()) => tracing::info!(addr, "announced this manager's new address"),
             Err(reason) => {
                 tracing::warn!(addr, reason, "cannot announce this manager's new address yet");
-                refusal.send_replace(format!("the managers do not know this one at {addr}: {reason}"));
+                refusal.send_replace(format!(
+                    "the other managers have not accepted this manager's address {addr}: \
+                         {reason}"
+                ));
                 parts.managers.fail_over();
             }
         }

@@ -162,7 +162,7 @@ async fn request_first_certificate(
     Ok((root, issued))
 }
 
-/// A node that was not told its address takes the one from which it reaches the manager.
+/// A node without a configured address uses the one from which it reaches the manager.
 fn fill_default_addresses(mut addresses: Addresses, remote: &str) -> Result<Addresses, NodeError> {
     let unspecified = |addr: &str| addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_unspecified());
     if addresses.advertise.is_empty() || unspecified(&addresses.advertise) {

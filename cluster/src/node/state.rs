@@ -159,7 +159,7 @@ impl NodeFiles {
         Ok(files)
     }
 
-    /// Those that seal the others.
+    /// The keys that encrypt the other files.
     pub(super) fn keys(&self) -> &Keys {
         &self.keys
     }

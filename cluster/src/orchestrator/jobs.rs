@@ -90,7 +90,7 @@ fn plan_earlier_iteration<'a>(context: &Context<'_>, service: &Service, slot: Sl
     }
 }
 
-/// The places in which a task of an earlier iteration may still run: a new one there has to wait for its end.
+/// The slots in which a task of an earlier iteration may still run: a new task there must wait for it to end.
 pub(super) fn slots_still_running(context: &Context<'_>, service: &Service) -> BTreeSet<TaskSlot> {
     if !service.spec.mode.is_job() || service.may_overlap() {
         return BTreeSet::new();

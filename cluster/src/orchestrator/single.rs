@@ -17,7 +17,7 @@ use crate::store::View;
 /// How long the record of a task on a removed node is retained: longer than any node runs it without a leader.
 const ORPHAN_RETENTION_NS: i64 = 3600 * SECOND_NS;
 
-/// A former task of a place that may still run.
+/// A former task of a slot that may still run.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Occupant {
     /// After that it surely does not, nanoseconds since the epoch; [`i64::MAX`]: its node will say.
@@ -26,7 +26,7 @@ pub(super) struct Occupant {
     pub reason: String,
 }
 
-/// The places of a service that are not free for another task yet; none of one whose tasks may run side by side.
+/// The slots of a service that are not yet free for another task; none if its tasks may run side by side.
 pub(super) fn occupied_slots(context: &Context<'_>, service: &Service) -> BTreeMap<TaskSlot, Occupant> {
     let mut places: BTreeMap<TaskSlot, Occupant> = BTreeMap::new();
     if !service.spec.task.single {

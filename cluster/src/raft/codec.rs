@@ -45,7 +45,7 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, io::Error> 
     }
 }
 
-/// The level of the swarm's state that all managers know, as far as this one has applied the log.
+/// The state schema version that all managers support, as far as this one has applied the log.
 #[derive(Debug, Clone, Default)]
 pub(super) struct AgreedLevel(Arc<AtomicU32>);
 

@@ -115,7 +115,7 @@ impl RaftNode {
         let known = self.members().into_iter().find(|m| m.raft_id == raft_id);
         if let Some(before) = known.as_ref().filter(|member| member.addr != node.addr) {
             self.reject_cloned_member(before, &node.addr).await?;
-            // It has moved. Messages name the member that they are meant for, so that nobody is taken for another.
+            // It has moved. Messages name their intended member, so one member is never mistaken for another.
             self.commit_membership_change(ChangeMembers::SetNodes(BTreeMap::from([(raft_id, node.clone())]))).await?;
         }
         // Not for a learner that asks again: at every change openraft begins anew with the snapshot that is on its way.
@@ -473,7 +473,10 @@ impl RaftMembership for MembershipService {
         let caller = caller(&request)?;
         let request = request.into_inner();
         if caller.node_id != request.node_id {
-            return Err(Status::permission_denied("a manager can only take itself out; demote the other one"));
+            return Err(Status::permission_denied(
+                "a manager can only remove itself from raft; to remove another \
+                         manager, demote it",
+            ));
         }
         tracing::info!(node = %caller.node_id, "a manager leaves");
         let raft = self.raft.clone();

@@ -51,9 +51,9 @@ pub(super) struct PeerLiveness {
 #[derive(Debug, Default)]
 struct PeerStatus {
     answered: Option<Instant>,
-    /// Of the swarm's state, as it has said last.
+    /// The state schema version that it last reported.
     level: u32,
-    /// Its time limits, as it has said last.
+    /// The time scale that it last reported.
     limits_percent: u64,
     /// The last call got no response. Only changes of this are logged.
     silent: bool,
@@ -84,8 +84,8 @@ impl PeerLiveness {
                 addr,
                 percent,
                 own,
-                "a manager has other time limits than this one: start all agents with the same SKEP_TIME_SCALE, or leaders \
-                 are lost for nothing"
+                "another manager uses a different time scale: start all agents with the same SKEP_TIME_SCALE, or \
+                 needless leader elections will occur"
             );
         }
     }
@@ -113,7 +113,7 @@ impl PeerLiveness {
         answered.is_some_and(|at| self.clock.instant().saturating_duration_since(at) < limit)
     }
 
-    /// Which level of the swarm's state `member` knows.
+    /// The state schema version that `member` supports.
     pub(super) fn level(&self, member: RaftId) -> u32 {
         self.with_peer(member, |member| member.level)
     }
@@ -181,7 +181,7 @@ struct InFlightAppend {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the next entry takes its place")]
+#[error("commit notification skipped: the next entry carries it")]
 struct Superseded;
 
 enum Method {
@@ -380,7 +380,8 @@ impl RaftNetwork<TypeConfig> for Connection {
                 self.confirmed = None;
                 tracing::warn!(
                     addr = self.line.addr.as_str(),
-                    "a manager has lost changes that it had, as if its disk was put back from a copy: they are sent again"
+                    "a manager has lost log entries that it had acknowledged, as if its disk was restored from a \
+                     copy; resending them"
                 );
             }
             _ => {}

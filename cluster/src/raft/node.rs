@@ -156,9 +156,9 @@ impl RaftNode {
         let raft = Raft::new(id, config, network.clone(), log.clone(), machine).await;
         let raft = raft.map_err(|error| RaftError::Core(error.to_string()))?;
         let (sender, leadership) = watch::channel(Leadership::default());
-        #[expect(clippy::disallowed_methods, reason = "kept among the helpers, which a shutdown aborts")]
+        #[expect(clippy::disallowed_methods, reason = "the handle is stored in `helpers` and aborted on shutdown")]
         let observer = tokio::spawn(track_leadership(raft.metrics(), sender, settings.timing, clock.clone()));
-        #[expect(clippy::disallowed_methods, reason = "kept among the helpers, which a shutdown aborts")]
+        #[expect(clippy::disallowed_methods, reason = "the handle is stored in `helpers` and aborted on shutdown")]
         let snapshots = tokio::spawn(take_snapshots(
             raft.clone(),
             log.clone(),
@@ -177,7 +177,7 @@ impl RaftNode {
             timing: settings.timing,
             surroundings: settings.surroundings.clone(),
         };
-        #[expect(clippy::disallowed_methods, reason = "kept among the helpers, which a shutdown aborts")]
+        #[expect(clippy::disallowed_methods, reason = "the handle is stored in `helpers` and aborted on shutdown")]
         let elector = tokio::spawn(elections.clone().run());
         Ok(Arc::new(Self {
             raft,

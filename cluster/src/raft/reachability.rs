@@ -34,7 +34,7 @@ type ReachabilityMap = BTreeMap<RaftId, Vec<RaftId>>;
 /// A manager's port, as the others see it while it leads.
 pub(crate) struct ReachabilityMonitor {
     raft: Arc<RaftNode>,
-    /// Held during a look.
+    /// Held during a check.
     until: Mutex<Deadlines>,
 }
 

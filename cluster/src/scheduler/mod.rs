@@ -53,7 +53,7 @@ pub(crate) struct Scheduler {
 }
 
 impl Scheduler {
-    /// One that heeds what the nodes tell.
+    /// A scheduler that uses the placement hints reported by nodes.
     pub(crate) fn with_hints(hearsay: HintSource) -> Self {
         Self { hearsay: Some(hearsay), ..Self::default() }
     }
@@ -164,7 +164,7 @@ fn awaiting_successors(view: &View) -> Vec<&Task> {
     last.into_values().filter(|task| !task.is_wanted()).collect()
 }
 
-/// One call: what is known, what was decided.
+/// The inputs and decisions of one scheduling pass.
 struct SchedulingPass<'a> {
     demands: AffinityRules<'a>,
     nodes: &'a mut BTreeMap<NodeId, NodeInfo>,

@@ -6,7 +6,7 @@ use crate::store::{ServiceGroup, View};
 
 /// The affinity constraints of all services in the swarm.
 pub(super) struct AffinityRules<'a> {
-    /// Of which they are.
+    /// The view that the rules were read from.
     pub view: &'a View,
     all: Vec<(&'a Service, Constraint)>,
 }

@@ -29,7 +29,7 @@ pub(super) struct RankingPreferences {
     pub pulls: Vec<AffinityPreference>,
     /// What is reserved, where tasks are packed by it.
     pub packed_by: Option<Resources>,
-    /// What speaks for nodes that are equal otherwise.
+    /// Hints that break ties between otherwise equal nodes.
     pub merits: PlacementHints,
 }
 

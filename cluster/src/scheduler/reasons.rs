@@ -10,7 +10,7 @@ use super::filters::{Filter, RejectReason};
 use super::nodes::NodeInfo;
 use crate::model::{Node, NodeAvailability, Platform, ResourceKind};
 
-/// So many constraints are named.
+/// Maximum number of constraints listed in a message.
 const LISTED_MAX: usize = 3;
 
 /// "no suitable node (…)": the most frequent reason first.

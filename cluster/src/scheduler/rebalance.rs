@@ -66,7 +66,7 @@ fn clamp_to_now(last: Rebalance, now_ns: i64) -> Option<Rebalance> {
     (now != last).then_some(now)
 }
 
-/// What is asked of a service now.
+/// The service's current rebalance request, if any.
 fn current_request(service: &Service, now_ns: i64, decision: &mut Decision) -> Option<Rebalance> {
     let last = service.rebalance.unwrap_or_default();
     if last.requested_at_ns > last.completed_at_ns {
@@ -97,7 +97,7 @@ fn monitor_deadlines(view: &View, service: &Service, request: &Rebalance, now_ns
     times.map(|since| since.saturating_add(monitor)).filter(|until| *until > now_ns).collect()
 }
 
-/// Begins as many moves as may go on at the same time, or says that there is none left.
+/// Starts as many moves as the parallelism allows, or marks the request as complete.
 fn advance_rebalance(
     view: &View,
     service: &Service,

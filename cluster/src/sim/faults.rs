@@ -1,4 +1,4 @@
-//! Nodes that vanish, come back, are drained or removed, in whatever order.
+//! Simulation tests of nodes that vanish, return, are drained or are removed, in any order.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Jobs run to their end, once for each start.
+//! Simulation tests of jobs: each start runs to completion once.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Updates that take a service to other networks or ports, while its old tasks serve.
+//! Simulation tests of updates that change a service's networks or ports while its old tasks keep serving.
 
 use super::*;
 use crate::model::{NodeAvailability, Service, ServiceSpec, UpdateConfig, UpdateState};

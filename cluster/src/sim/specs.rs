@@ -1,4 +1,4 @@
-//! Services for simulated swarms.
+//! Service specs used by the simulation tests.
 
 use crate::model::{Annotations, ContainerSpec, Mode, NetworkAttachmentSpec, PortConfig, ServiceSpec, TaskSpec};
 

@@ -1,4 +1,4 @@
-//! Rolling updates: pace, order, failure.
+//! Simulation tests of rolling updates: pacing, order and failure handling.
 
 use std::collections::BTreeMap;
 

@@ -44,7 +44,7 @@ impl DebounceBypass {
         Self { turns, left: turns, urgency: UrgencyLimiter::default() }
     }
 
-    /// Whether something is urgent that was not before. Then it has all its turns again.
+    /// Whether a new urgent change has occurred. If so, the bypass count is reset.
     pub(crate) fn poll_urgent(&mut self, view: &View, now: Instant) -> bool {
         let arises = self.urgency.poll_urgent(view, now);
         if arises {
@@ -53,7 +53,7 @@ impl DebounceBypass {
         arises
     }
 
-    /// Whether the next turn is one of those.
+    /// Whether the next pass may skip debouncing. If so, one bypass is consumed.
     pub(crate) fn try_take(&mut self, view: &View, now: Instant, has_paused: bool) -> bool {
         if self.poll_urgent(view, now) || has_paused {
             self.left = self.turns;

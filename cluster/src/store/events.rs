@@ -12,7 +12,7 @@ use crate::api::object_facts::Object;
 use crate::api::{NetworkFacts, NodeFacts, ObjectFacts, ServiceFacts, SwarmEvent, TaskFacts};
 use crate::model::{Blob, BlobKind, Mode, Network, Node, Service, Task, TaskState};
 
-/// An object of which events tell.
+/// An object that events are emitted for.
 pub(super) enum EventSubject {
     Service(Arc<Service>),
     Node(Arc<Node>),
@@ -137,7 +137,7 @@ fn facts(service: &Service) -> ServiceFacts {
     }
 }
 
-/// As the user calls it, or its machine.
+/// The node's user-assigned name, or else its hostname.
 fn node_name(node: &Node) -> &str {
     match node.spec.annotations.name.as_str() {
         "" => node.hostname(),

@@ -15,9 +15,9 @@ use crate::env::{Clock, SystemClock};
 pub(crate) struct MemoryStore {
     views: watch::Sender<Arc<View>>,
     clock: Arc<dyn Clock>,
-    /// The next transaction is answered too early.
+    /// Makes the next transaction time out before it is committed.
     answers_early: AtomicBool,
-    /// It was, and is yet to be committed.
+    /// The transaction that timed out and is yet to be committed.
     on_its_way: Mutex<Option<StoreTransaction>>,
     /// Only what every manager knows is written.
     heeds_level: AtomicBool,

@@ -56,7 +56,7 @@ pub(crate) enum ProposeError {
         bytes: usize,
     },
     /// This manager's disk is full. Nothing was written.
-    #[error("{0}: the swarm's state can be read here, and changed again when there is room")]
+    #[error("{0}: the swarm's state can be read here, but not changed until disk space is freed")]
     Full(String),
     /// Not every manager would know what is written. Nothing was.
     #[error(transparent)]

@@ -51,7 +51,7 @@ impl<K: Ord + Clone + Default + Borrow<str>, V: Named> NamedTable<K, V> {
         &self.objects
     }
 
-    /// Those that are called so, in the order of their ids.
+    /// The objects with this name, ordered by ID.
     pub(super) fn called<'a, 'n>(&'a self, name: &'n str) -> impl Iterator<Item = &'a Arc<V>> + use<'a, 'n, K, V> {
         let from = self.names.range((Arc::from(name), K::default())..);
         let ids = from.take_while(move |(other, _)| **other == *name).map(|(_, id)| id);

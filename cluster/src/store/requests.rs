@@ -24,7 +24,7 @@ pub(super) struct CompletedRequests {
 }
 
 impl CompletedRequests {
-    /// What was answered to it, if it was carried out.
+    /// The cached response to a request, if it was executed.
     pub(super) fn cached_response(&self, id: &str) -> Option<&str> {
         self.answers.get(id).map(AsRef::as_ref)
     }

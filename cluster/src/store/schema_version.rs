@@ -65,11 +65,11 @@ impl Message {
     }
 }
 
-/// Something that not all managers know yet.
+/// A field that not all managers support yet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{part} has to wait until every manager runs a release of skep that knows it: upgrade the others, or remove those that \
-     are gone (node rm)"
+    "{part} has to wait until every manager runs a release of skep that supports it: upgrade the other managers, or \
+     remove those that are gone (node rm)"
 )]
 pub(crate) struct UnsupportedByManagers {
     /// MESSAGE.FIELD of the protocol.

@@ -324,7 +324,7 @@ impl View {
         self.tasks_by_service.keys()
     }
 
-    /// What was answered to a request that has been carried out lately.
+    /// The cached response to a recently executed request.
     pub(crate) fn cached_response(&self, request_id: &str) -> Option<&str> {
         self.requests.cached_response(request_id)
     }

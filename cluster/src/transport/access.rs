@@ -17,7 +17,7 @@ pub(crate) enum Access {
 /// Who answers a method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HandledBy {
-    /// The manager that was asked.
+    /// The manager that received the request.
     Here,
     /// The leader: others pass the request on.
     Leader,

@@ -30,7 +30,7 @@ pub(crate) struct Managers {
 }
 
 impl Managers {
-    /// Begins with the managers that `node` knew when it last ran, or that it was told to join.
+    /// Starts with the managers that `node` knew when it last ran, or with those given to `join`.
     pub(crate) fn new(
         peers: Arc<Peers>,
         node: &str,
@@ -132,12 +132,12 @@ impl Managers {
 
 #[derive(Debug, Default)]
 struct ManagerList {
-    /// Whose order it is.
+    /// The ID of the node that the order is computed for.
     node: String,
     managers: Vec<ManagerPeer>,
     /// Their addresses.
     order: Vec<String>,
-    /// Place in the order.
+    /// Index in `order` of the manager in use.
     used: usize,
     /// Other addresses that lead to managers.
     detours: Vec<String>,

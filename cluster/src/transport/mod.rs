@@ -50,7 +50,7 @@ fn set_low_latency(stream: &TcpStream) {
     let _ = SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
 }
 
-/// A failed call in one line: what the peer said, or why it could not be asked.
+/// Describes a failed call in one line: the peer's error, or why the peer was unreachable.
 pub(crate) fn describe_status(status: &tonic::Status) -> String {
     let mut reason = status.message().to_owned();
     let mut source = std::error::Error::source(status);
@@ -81,7 +81,7 @@ pub enum WireError {
         source: rustls_pki_types::pem::Error,
     },
     /// A certificate for which no trusted root vouches now.
-    #[error("the certificate is not one of a trusted root")]
+    #[error("the certificate is not signed by a trusted root CA")]
     Untrusted(#[source] rustls::Error),
     /// A certificate whose subject is not a node of a swarm.
     #[error("the certificate does not name a node of a swarm")]

@@ -171,7 +171,7 @@ impl AsyncWrite for Connection {
 /// If the address cannot be listened on.
 pub(crate) async fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
     let listener = TcpListener::bind(addr).await?;
-    // Callers are told as they connect, so it holds both ways. Most networks do without it.
+    // The MSS is announced to connecting clients, so it applies in both directions. Most networks work without it.
     let _ = SockRef::from(&listener).set_tcp_mss(TCP_MSS);
     Ok(listener)
 }
@@ -219,7 +219,7 @@ where
     cut.cancel();
     cutting.abort();
     if let Err(error) = accepting.await {
-        tracing::error!(%error, "the accepting task failed");
+        tracing::error!(%error, "the task that accepts connections failed");
     }
     result
 }
@@ -266,7 +266,8 @@ async fn accept_loop(
             // Cancel safe: a connection whose handshake is given up is closed.
             let admitted = tokio::select! {
                 admitted = tls_handshake(stream, addr, &entrance) => admitted,
-                () = place.evicted() => Err("there are too many handshakes, most of them from its address".into()),
+                () = place.evicted() => Err("too many concurrent TLS handshakes, most of them from this client's \
+                         address".into()),
             };
             drop(place);
             match admitted {

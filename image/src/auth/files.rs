@@ -31,7 +31,7 @@ pub struct CredentialFiles {
     program_directories: Vec<PathBuf>,
 }
 
-/// What is kept for a registry.
+/// The result of looking up a registry's credentials.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StoredCredentials {
     /// The credentials, if there are any.
@@ -141,7 +141,7 @@ impl CredentialFiles {
     }
 }
 
-/// The programs that files name for single registries, but for those that were `asked` about.
+/// The per-registry credential helpers that the files name, except those for the registries in `asked`.
 fn other_helpers<'a>(files: &'a [AuthFile], asked: &[&String]) -> BTreeMap<&'a str, &'a str> {
     let mut others: BTreeMap<&str, &str> = BTreeMap::new();
     // The first file counts.
@@ -185,7 +185,7 @@ pub(super) fn server_key(registry: &str) -> String {
 }
 
 impl AuthFile {
-    /// The program that keeps the credentials for a registry, if the file names one: by an empty name, it says that none does.
+    /// The credential helper for a registry, if the file names one. An empty name means no helper.
     pub(super) fn helper<'a>(&'a self, registry: &str, directories: &'a [PathBuf]) -> Option<CredentialHelper<'a>> {
         let own = self.helpers.iter().flatten().find(|(key, _)| normalize_key(key) == registry).map(|(_, name)| name);
         let name = own.or(self.store.as_ref()).filter(|name| !name.is_empty())?;

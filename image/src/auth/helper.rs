@@ -21,7 +21,7 @@ use crate::registry::Credentials;
 /// They may have to ask for a password of their own.
 const HELPER_TIMEOUT: Duration = Duration::from_secs(120);
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
-/// What they answer where they keep nothing for a registry, which is no failure.
+/// The helper's response when it has no credentials for a registry. This is not a failure.
 const NOT_FOUND_MESSAGE: &str = "credentials not found in native keychain";
 /// The name of the user whose secret is a token.
 const TOKEN_USER: &str = "<token>";
@@ -43,7 +43,7 @@ struct Account {
 }
 
 impl CredentialHelper<'_> {
-    /// What it keeps for a server.
+    /// The helper's credentials for a server.
     pub(super) fn get(&self, server: &str) -> Result<Option<Credentials>, AuthError> {
         let Some(answer) = self.invoke("get", server.as_bytes())? else { return Ok(None) };
         // The parse error is dropped, since it may contain the secret.
@@ -65,7 +65,7 @@ impl CredentialHelper<'_> {
         }
     }
 
-    /// Has it forget what it keeps for a server. False if that is nothing.
+    /// Erases the helper's credentials for a server. Returns false if it had none.
     pub(super) fn erase(&self, server: &str) -> Result<bool, AuthError> {
         Ok(self.invoke("erase", server.as_bytes())?.is_some())
     }

@@ -52,7 +52,7 @@ impl LoginOptions {
 pub struct LoginOutcome {
     /// The registry, as docker names it.
     pub server: String,
-    /// Where the credentials are kept, unencrypted; `None` if a program keeps them.
+    /// The file that stores the credentials, unencrypted; `None` if a credential helper stores them.
     pub file: Option<PathBuf>,
 }
 

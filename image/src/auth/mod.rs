@@ -25,7 +25,7 @@ use thiserror::Error;
 
 use crate::registry::{Credentials, RegistryError};
 
-/// Why credentials cannot be read, checked or kept.
+/// Why credentials cannot be read, verified or stored.
 #[derive(Debug, Error)]
 pub enum AuthError {
     /// A file cannot be read.
@@ -64,12 +64,12 @@ pub enum AuthError {
     /// Credentials handed over in a request are malformed.
     #[error("the registry credentials of the request are malformed")]
     MalformedHeader,
-    /// A program that keeps credentials did not do as it was told.
+    /// A credential helper failed.
     #[error("{program} cannot {verb} credentials")]
     Helper {
         /// The program.
         program: String,
-        /// What it was told to do.
+        /// The requested action.
         verb: &'static str,
         /// Why it did not.
         #[source]

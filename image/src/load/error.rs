@@ -54,7 +54,10 @@ pub enum LoadError {
         offered: String,
     },
     /// Manifest and configuration contradict each other.
-    #[error("an image of the archive lists {layers} layers and its configuration {diff_ids}")]
+    #[error(
+        "an image in the archive is inconsistent: its manifest lists {layers} layers and its configuration \
+             {diff_ids}"
+    )]
     LayerCount {
         /// Layers in the manifest.
         layers: usize,

@@ -147,7 +147,8 @@ impl ImageFinder<'_> {
             let reason = "it is in the format of docker before 1.10: save the image again with a current one";
             return Err(LoadError::NoImage { reason });
         } else {
-            let reason = "it has neither an index.json nor a manifest.json (a file system is taken by 'skep import')";
+            let reason = "it has neither an index.json nor a manifest.json (to load a file system archive, use 'skep \
+                         import')";
             return Err(LoadError::NoImage { reason });
         };
         let Some(wanted) = self.platform else { return Ok(found) };

@@ -85,7 +85,7 @@ pub(super) fn statement_digests(payload: &[u8]) -> Option<Result<Vec<String>, St
             let digests = subject.into_iter().flat_map(|subject| subject.digest);
             Ok(digests.map(|(algorithm, hex)| format!("{algorithm}:{hex}")).collect())
         }
-        Ok(other) => Err(format!("its signature is a {:?}", other.predicate_type)),
+        Ok(other) => Err(format!("its signature is a {:?}, not a cosign image signature", other.predicate_type)),
         Err(error) => Err(format!("its signature cannot be understood: {error}")),
     })
 }

@@ -12,7 +12,7 @@ pub enum PolicyError {
     /// A file cannot be read.
     #[error("cannot read {path}, which decides what may be pulled")]
     Read {
-        /// The policy, a key, or what says where signatures are.
+        /// The policy, a key, or a `registries.d` file.
         path: PathBuf,
         /// Why.
         #[source]
@@ -27,7 +27,7 @@ pub enum PolicyError {
         #[source]
         source: serde_json::Error,
     },
-    /// What says where signatures are is not as it has to be.
+    /// A `registries.d` file is malformed.
     #[error("{path} is malformed, see containers-registries.d(5): {reason}")]
     Attachments {
         /// The file.

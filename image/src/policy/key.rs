@@ -35,7 +35,7 @@ impl PublicKey {
             Some(curve) if curve == OID_NIST_EC_P384 => {
                 Ok(PublicKey(vec![by(&signature::ECDSA_P384_SHA256_ASN1), by(&signature::ECDSA_P384_SHA384_ASN1)]))
             }
-            _ => Err("it is of another kind than ECDSA on P-256 or P-384, Ed25519 and RSA"),
+            _ => Err("unsupported key type: expected ECDSA on P-256 or P-384, Ed25519 or RSA"),
         }
     }
 

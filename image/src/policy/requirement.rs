@@ -145,7 +145,8 @@ impl TryFrom<WireSigned> for SigstoreRequirement {
             wire.pki.is_some(),
         ];
         if sources.into_iter().filter(|is_there| *is_there).count() != 1 {
-            return Err("sigstoreSigned has one of keyPath, keyPaths, keyData, keyDatas, fulcio and pki".to_owned());
+            return Err("sigstoreSigned must have exactly one of keyPath, keyPaths, keyData, keyDatas, fulcio and pki"
+                .to_owned());
         }
         let unsupported = [
             ("fulcio", wire.fulcio),

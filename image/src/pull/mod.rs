@@ -74,7 +74,7 @@ pub struct Resolved {
 
 /// Where an image comes from.
 struct Sources {
-    /// Asked first, for whatever is named by its digest.
+    /// Tried first, for content that is named by digest.
     neighbours: PeerSources,
     repository: Repository,
     /// Whether a layer had to come from there.
@@ -190,7 +190,7 @@ pub async fn remote_tags(repository: &Reference, options: &PullOptions) -> Resul
     options.repository(repository).await?.tags().await.map_err(PullError::Registry)
 }
 
-/// Asks a registry what a reference stands for, without pulling it.
+/// Queries the registry for the digest and platforms of a reference, without pulling it.
 ///
 /// # Errors
 /// As [`pull`].
@@ -231,7 +231,7 @@ fn read_local_blob(store: &ImageStore, digest: &Digest, bytes_max: u64) -> Resul
     match store.read_blob(digest, bytes_max) {
         Ok(bytes) => Ok(bytes),
         Err(error @ StoreError::DamagedBlob { .. }) => {
-            tracing::warn!(%error, "fetching it again");
+            tracing::warn!(%error, "a stored blob is damaged: fetching it again");
             store.discard_blob(digest)?;
             Ok(None)
         }

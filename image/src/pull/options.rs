@@ -24,7 +24,7 @@ pub struct PullOptions {
     pub registry_credentials: Option<Credentials>,
     /// Where images are fetched from.
     pub registries: Registries,
-    /// Where credentials are kept.
+    /// The files that store credentials.
     pub credential_files: CredentialFiles,
     /// What images may be pulled.
     pub policy: PolicyFiles,
@@ -68,12 +68,12 @@ impl PullOptions {
         })
     }
 
-    /// The places for a reference, with the credentials for each.
+    /// The endpoints for a reference, with the credentials for each.
     pub(crate) async fn repository(&self, reference: &Reference) -> Result<Repository, PullError> {
         self.repository_at(reference, self.registries.endpoints(reference).map_err(PullError::Registries)?).await
     }
 
-    /// As [`PullOptions::repository`], but at these places.
+    /// As [`PullOptions::repository`], but with these endpoints.
     pub(crate) async fn repository_at(
         &self,
         reference: &Reference,
@@ -128,7 +128,7 @@ impl PullOptions {
     async fn stored_for_endpoint(&self, endpoint: &Endpoint) -> Result<StoredCredentials, PullError> {
         let (files, registry, repository) =
             (self.credential_files.clone(), endpoint.registry.clone(), endpoint.repository.clone());
-        // A program that keeps them may have to ask its user something.
+        // A credential helper may have to prompt the user.
         run_blocking(move || files.find(&registry, &repository)).await.map_err(PullError::Credentials)
     }
 }

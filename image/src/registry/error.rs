@@ -68,11 +68,11 @@ pub enum RegistryError {
     Status {
         /// Name and port.
         host: String,
-        /// What was asked.
+        /// The request.
         request: String,
         /// The HTTP status.
         status: u16,
-        /// What it said, with a leading separator.
+        /// The registry's message, with a leading separator.
         detail: String,
     },
     /// The registry is rate limiting, and its retry delay is too long to wait for.
@@ -82,7 +82,7 @@ pub enum RegistryError {
     TooManyRequests {
         /// Name and port.
         host: String,
-        /// What it said, with a leading separator.
+        /// The registry's message, with a leading separator.
         detail: String,
         /// When to come back, in seconds.
         seconds: u64,
@@ -92,7 +92,7 @@ pub enum RegistryError {
     ManifestUnknown {
         /// As the user wrote it.
         reference: String,
-        /// What the registry said.
+        /// The registry's message.
         detail: String,
     },
     /// There is no such repository.
@@ -100,7 +100,7 @@ pub enum RegistryError {
     NameUnknown {
         /// As the user wrote it.
         name: String,
-        /// What the registry said.
+        /// The registry's message.
         detail: String,
     },
     /// The repository may not be read.
@@ -108,7 +108,7 @@ pub enum RegistryError {
     Denied {
         /// As the user wrote it.
         name: String,
-        /// What the registry said.
+        /// The registry's message.
         detail: String,
     },
     /// The repository may not be written.
@@ -116,7 +116,7 @@ pub enum RegistryError {
     PushDenied {
         /// As the user wrote it.
         name: String,
-        /// What the registry said.
+        /// The registry's message.
         detail: String,
     },
     /// User and password are wrong.
@@ -124,7 +124,7 @@ pub enum RegistryError {
     Unauthorized {
         /// Name and port.
         host: String,
-        /// What the registry said.
+        /// The registry's message.
         detail: String,
     },
     /// The registry redirects to a forbidden location.

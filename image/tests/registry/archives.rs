@@ -269,7 +269,7 @@ fn damaged_and_hostile_archives_are_refused() {
     let good = old_archive("amd64");
     refused(&good[..good.len() / 2], "cannot read the archive");
     refused(b"", "it has neither an index.json nor a manifest.json");
-    refused(&archive(&[("etc/passwd", Some(b"root"))]), "a file system is taken by 'skep import'");
+    refused(&archive(&[("etc/passwd", Some(b"root"))]), "to load a file system archive, use 'skep import'");
     refused(&archive(&[("repositories", Some(b"{}"))]), "the format of docker before 1.10");
     refused(&raw_archive(&[(tar::EntryType::Regular, "../x", "")]), "its name leads above the root");
     refused(&raw_archive(&[(tar::EntryType::Char, "manifest.json", "")]), "it is not a regular file");

@@ -8,7 +8,7 @@ use super::answer::{self, Transport};
 /// The maximum number of counters; beyond it all are reset.
 const COUNTERS_MAX: usize = 256;
 
-/// How often each was asked.
+/// The number of times each question was received.
 #[derive(Debug, Default)]
 pub(super) struct RoundRobin(HashMap<(Vec<u8>, Transport), usize>);
 

@@ -77,7 +77,7 @@ fn existing_links_line() -> Option<String> {
     Some(format!("{PRESENT}{}", indices.collect::<Vec<_>>().join(" ")))
 }
 
-/// The settings of the links that have come since, but for those that their owner has told not to forward.
+/// The forwarding sysctls of links created since, except those whose forwarding the administrator has disabled.
 fn new_forwarding_links(family: Family, present: &str) -> Vec<String> {
     let present: Vec<u32> = present.split(' ').filter_map(|index| index.parse().ok()).collect();
     let links = host_link_names().unwrap_or_default();

@@ -24,8 +24,8 @@ use crate::error::{Error, Result};
 use crate::files::{self, NetPaths};
 use crate::kernel::{netns, sys};
 
-/// A program that leads out, with what comes before and after the namespace's path. Both give the same addresses, and neither
-/// shows the machine's loopback.
+/// An uplink helper program, with its arguments before and after the namespace's path. Both helpers assign the same
+/// addresses, and neither exposes the host's loopback.
 struct UplinkHelper {
     name: &'static str,
     before: &'static [&'static str],
@@ -64,11 +64,11 @@ const HELPERS: [UplinkHelper; 2] = [
     },
 ];
 
-/// How long a program may take until it leads out, and the time between two looks.
+/// How long a helper may take to provide connectivity, and the polling interval.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The program at work.
+/// The running helper process.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct HelperProcess {
     pid: i32,
@@ -119,7 +119,7 @@ impl Uplink {
         netns::exists(&self.namespace)
     }
 
-    /// The program that leads out, if one does.
+    /// The PID of the uplink helper, if it is running.
     pub(crate) fn helper_pid(&self) -> Option<i32> {
         let leader = load::<HelperProcess>(&self.record).ok()??;
         leader.is_alive().then_some(leader.pid)
@@ -172,7 +172,7 @@ impl Uplink {
         netns::remove(&self.namespace)
     }
 
-    /// Has a program lead out, if it is installed.
+    /// Starts an uplink helper, if it is installed.
     fn start(&self, program: &UplinkHelper) -> Result<bool> {
         let log = File::create(&self.log).map_err(FileError::context("create", &self.log))?;
         let mut command = Command::new(program.name);
@@ -186,7 +186,7 @@ impl Uplink {
         }
     }
 
-    /// Waits until a program leads out.
+    /// Waits until the helper provides outbound connectivity.
     fn wait_until_ready(&self, program: &'static str, mut child: Child) -> Result<()> {
         let failed = |reason: String| Error::Uplink { program, reason };
         let pid = child.id().cast_signed();
@@ -214,7 +214,7 @@ impl Uplink {
     }
 }
 
-/// What a program has said last.
+/// The last line of the helper's log.
 fn last_log_line(log: &Path) -> Option<String> {
     let text = fs::read(log).ok()?;
     let text = String::from_utf8_lossy(&text);

@@ -10,7 +10,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::kernel::sys::set_dont_fragment;
 
-/// How long an answer may take. Asked again at half of it.
+/// The reply timeout. The probe is resent after half of it.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const ECHO: u8 = 8;
 const ECHO_REPLY: u8 = 0;

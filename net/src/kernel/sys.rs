@@ -22,12 +22,13 @@ pub(crate) fn detach_session(command: &mut Command) {
     unsafe { command.pre_exec(begin) };
 }
 
-/// Asks the kernel to say in words why a netlink request was refused (NETLINK_EXT_ACK).
+/// Enables error messages for rejected netlink requests (NETLINK_EXT_ACK).
 pub(crate) fn enable_extended_acknowledgements(socket: &OwnedFd) -> io::Result<()> {
     set_option(socket, nix::libc::SOL_NETLINK, nix::libc::NETLINK_EXT_ACK, 1)
 }
 
-/// Has a netlink socket hear its groups in all namespaces that have a number in its own, and tell that number.
+/// Subscribes a netlink socket to its groups in all namespaces that have an NSID in its own, and has that NSID
+/// reported.
 pub(crate) fn listen_all_namespaces(socket: &OwnedFd) -> io::Result<()> {
     set_option(socket, nix::libc::SOL_NETLINK, nix::libc::NETLINK_LISTEN_ALL_NSID, 1)
 }

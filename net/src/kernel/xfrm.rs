@@ -15,7 +15,7 @@ use crate::kernel::netlink::{Message, NetlinkSocket};
 use crate::model::intent::{EncryptedPeer, Seal};
 use crate::model::{IpsecSelector, IpsecState, SaId};
 
-/// The mark of packets that have to be sealed.
+/// The mark of packets that must be encrypted.
 pub(crate) const MARK: u32 = 0x534b_4550;
 /// By which associations and templates are ours.
 const REQUEST_ID: u32 = 0x534b_4550;
@@ -193,7 +193,7 @@ fn parse_policy(answer: &[u8]) -> Option<(IpsecSelector, Option<u32>)> {
     (marked && out).then_some((course, spi))
 }
 
-/// Whether this kernel can seal packets.
+/// Whether this kernel can encrypt packets.
 ///
 /// # Errors
 /// Why it cannot.

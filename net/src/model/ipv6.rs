@@ -26,10 +26,10 @@ pub(crate) const LINK_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfe80,
 /// A network's IPv6 configuration: as requested, or fully resolved in a network definition.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Ipv6Pool {
-    /// Its subnet; asked for as `None`, it is one of this machine's own.
+    /// Its subnet; if the request has `None`, one of this host's own is chosen.
     #[serde(default)]
     pub subnet: Option<Ipv6Net>,
-    /// The bridge's own address in the subnet; asked for as `None`, it is the first.
+    /// The bridge's own address in the subnet; if the request has `None`, the first address.
     #[serde(default)]
     pub gateway: Option<Ipv6Addr>,
     /// Part of the subnet from which addresses are taken.

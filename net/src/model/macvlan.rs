@@ -36,7 +36,7 @@ pub enum Sharing {
 }
 
 impl Sharing {
-    /// The networks that share a link so.
+    /// The network driver that this mode belongs to.
     pub(crate) fn driver(self) -> NetworkDriver {
         match self {
             Self::MacvlanBridge | Self::MacvlanVepa | Self::MacvlanPrivate | Self::MacvlanPassthru => {

@@ -98,7 +98,7 @@ pub struct NetworkDefinition {
     /// No way out, and none in.
     #[serde(default)]
     pub internal: bool,
-    /// Its maker has called it attachable, as every network of a machine is.
+    /// It was created as attachable; every local network is attachable anyway.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub attachable: bool,
     /// Whether its containers reach each other.

@@ -34,7 +34,7 @@ pub struct Sandbox {
     pub name: String,
     /// File of its network namespace.
     pub namespace: PathBuf,
-    /// Its legs, eth0 first.
+    /// Its endpoints, eth0 first.
     pub endpoints: Vec<Endpoint>,
     /// Its published ports, with the host ports chosen.
     pub ports: Vec<BoundPort>,
@@ -42,7 +42,7 @@ pub struct Sandbox {
     pub dns: Option<DnsPorts>,
 }
 
-/// A leg of a connected sandbox.
+/// An endpoint of a connected sandbox.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
     /// The network.
@@ -57,7 +57,7 @@ pub struct Endpoint {
     pub address: Ipv4Net,
     /// The network's gateway.
     pub gateway: Option<Ipv4Addr>,
-    /// Whether the IPv4 default route is over this leg.
+    /// Whether the IPv4 default route uses this endpoint.
     pub default_route: bool,
     /// Its IPv6 side, where the network has one.
     #[serde(default)]
@@ -73,14 +73,14 @@ pub struct Endpoint {
     pub aliases: Vec<String>,
 }
 
-/// The IPv6 side of a leg.
+/// The IPv6 side of an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ipv6Leg {
     /// Its address, with the subnet's prefix length.
     pub address: Ipv6Net,
     /// The network's gateway.
     pub gateway: Option<Ipv6Addr>,
-    /// Whether the IPv6 default route is over this leg.
+    /// Whether the IPv6 default route uses this endpoint.
     pub default_route: bool,
 }
 
@@ -103,7 +103,7 @@ impl Endpoint {
         self.ipv4().map(|ipv4| IpAddr::from(ipv4.addr())).into_iter().chain(ipv6)
     }
 
-    /// Whether a default route is over this leg.
+    /// Whether a default route uses this endpoint.
     #[must_use]
     pub fn has_default_route(&self) -> bool {
         self.default_route || self.ipv6.as_ref().is_some_and(|ipv6| ipv6.default_route)
@@ -169,13 +169,13 @@ pub enum Backend {
 pub struct NodeReport {
     /// Kernel operations carried out; 0 when everything was as it should be.
     pub operations: usize,
-    /// Netlink messages sent, those that only looked among them.
+    /// Netlink messages sent, including read-only queries.
     pub messages: usize,
     /// Ports of the routing mesh that lead to a container of this node instead.
     pub displaced: Vec<DisplacedPort>,
     /// What could not be made. All else was; applying again tries these again.
     pub failures: Vec<NodeFailure>,
-    /// Why services and endpoints are not on their overlays as they are wanted. All others there are.
+    /// Why some services and endpoints were not set up on their overlays. All others were.
     pub left_out: Vec<(NetworkId, Error)>,
 }
 
@@ -212,11 +212,11 @@ pub struct NetworkView {
     pub definition: Option<NetworkDefinition>,
     /// Whether it is the network of the routing mesh.
     pub ingress: bool,
-    /// Its legs on this machine.
+    /// Its endpoints on this host.
     pub endpoints: Vec<EndpointView>,
 }
 
-/// A leg in a [`NetworkView`].
+/// An endpoint in a [`NetworkView`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct EndpointView {
     /// Container id, `ingress-sbox`, or `lb-NETWORK`.

@@ -41,7 +41,7 @@ impl Services {
         self.edit(|all| all.retain(stays));
     }
 
-    /// Changes those that are meant.
+    /// Applies `change` to the services that match `is_meant`.
     pub fn change(&mut self, is_meant: impl Fn(&ServiceIntent) -> bool, change: impl FnMut(&mut ServiceIntent)) {
         self.edit(|all| all.change(is_meant, change));
     }

@@ -124,9 +124,9 @@ impl Net {
         }
         if self.paths.no_service_timeouts_marker().exists() {
             findings.push(Finding::new(
-                "this kernel has no time-outs of single services (CONFIG_NF_CONNTRACK_TIMEOUT): their connections keep their \
-                 tasks for as long as those of others",
-                "nothing, or another kernel and then `--repair`",
+                "this kernel has no per-service connection time-outs (CONFIG_NF_CONNTRACK_TIMEOUT): idle connections \
+                 of every service use the default time-out",
+                "no action is required; to use them, boot a kernel with that option and run `--repair`",
             ));
         }
         if iptables_legacy::blocks_forwarding() {
@@ -169,7 +169,7 @@ impl Net {
             .collect();
         if let Some(node) = &state.node {
             findings.push(Finding::new(
-                "firewalld is active: other nodes reach this one at ports that it opens",
+                "firewalld is active: other nodes can reach this node only on ports that firewalld allows",
                 format!(
                     "nothing, if they do; else firewall-cmd --permanent --add-port=2377/tcp --add-port=7946/tcp \
                      --add-port={}/udp, and --reload",

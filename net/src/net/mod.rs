@@ -229,7 +229,7 @@ impl Net {
             && matches!(self.sandbox(&intent.id), Ok(None))
             && let Err(left) = netns::remove(&namespace)
         {
-            tracing::warn!(sandbox = %intent.id, %left, "undoing a failed connect");
+            tracing::warn!(sandbox = %intent.id, %left, "cannot remove the network namespace after a failed connect");
         }
         connected
     }
@@ -276,7 +276,7 @@ impl Net {
             Err(failure) => {
                 state.sandboxes.remove(&id);
                 if let Err(left) = self.roll_back_connect(state, &record, previous) {
-                    tracing::warn!(sandbox = %id, %left, "undoing a failed connect");
+                    tracing::warn!(sandbox = %id, %left, "cannot roll back a failed network connect");
                 }
                 Err(failure)
             }
@@ -460,7 +460,7 @@ impl Net {
         }
     }
 
-    /// Another container whose namespace has the same name. The names of the records tell.
+    /// Finds another container whose namespace has the same name, using the records' file names.
     fn find_namespace_collision(&self, id: &SandboxId) -> Result<Option<SandboxId>> {
         let name = names::sandbox_namespace(id);
         Ok(self.connected_ids()?.into_iter().find(|other| other != id && names::sandbox_namespace(other) == name))

@@ -16,7 +16,7 @@ const NETWORK_COST: usize = 25;
 /// A network, or a service on it.
 type BatchItem<'a> = (&'a NetworkId, Option<&'a ServiceId>);
 
-/// The pieces that `known` has not.
+/// The networks and services that are missing from `known`.
 fn new_items<'a>(intent: &'a NodeIntent, known: &'a NodeIntent) -> impl Iterator<Item = BatchItem<'a>> {
     let had: HashSet<&NetworkId> = known.networks.iter().map(|network| &network.id).collect();
     let networks = intent.networks.iter().map(|network| &network.id).filter(move |id| !had.contains(id));

@@ -26,7 +26,7 @@ use crate::{plan, ports};
 /// client without a reply by then is assumed to expect none, like a sender of logs or metrics.
 const FIRST_REPLY_GRACE: Duration = Duration::from_millis(250);
 
-/// Whether rules for routed packets are changed in a place.
+/// Whether the operations change the rules for routed packets in a namespace.
 pub(super) fn has_new_rules(ops: &[Op], place: &NetnsId) -> bool {
     ops.iter().any(|op| match op {
         Op::SetFirewall { place: changed, ruleset, .. } | Op::AmendFirewall { place: changed, ruleset, .. } => {
@@ -49,7 +49,7 @@ pub(super) struct StaleConnections {
 }
 
 impl StaleConnections {
-    /// In the places that are changed.
+    /// Covers the namespaces that have changed.
     pub(super) fn new(
         state: &State,
         lost: Option<Vec<OverlayEndpoint>>,
@@ -192,7 +192,7 @@ impl FlushState {
         is_idle
     }
 
-    /// The next cut, after the present one has ended.
+    /// Takes the next flush, after the current one has ended.
     fn take(&mut self) -> Option<StaleConnections> {
         let next = self.next.take();
         self.present = next.as_ref().map(|next| next.lost.clone().unwrap_or_default());

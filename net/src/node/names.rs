@@ -13,7 +13,7 @@ use crate::state::delta_file;
 use crate::state::delta_file::DeltaWriter;
 use crate::state::{NodeRecord, State};
 
-/// What the files say.
+/// The current content of the record files.
 #[derive(Debug, Default)]
 pub(super) struct OverlayDnsFiles(BTreeMap<NetworkId, (RecordFile, DeltaWriter<String, Answer>)>);
 

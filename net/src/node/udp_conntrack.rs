@@ -108,7 +108,7 @@ fn is_local_ingress(state: &State, connection: &Connection) -> bool {
     })
 }
 
-/// Whose backend a connection leads to.
+/// The service that owns the backend of a connection.
 fn backend_service<'a>(
     intent: &'a NodeIntent,
     network: &OverlayIntent,

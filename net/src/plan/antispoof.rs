@@ -152,7 +152,7 @@ fn gateway_member(network: &NetworkDefinition) -> Option<BridgeMember> {
     Some(BridgeMember::new(None, network.bridge_mac()?, network.gateway.map(IpAddr::from).into_iter().chain(ipv6)))
 }
 
-/// The routing mesh's leg on the gateway bridge.
+/// The routing mesh's endpoint on the gateway bridge.
 fn mesh_member(state: &State, network: &NetworkDefinition) -> Option<BridgeMember> {
     let address = state.node.as_ref()?.ingress_gateway_address.filter(|_| network.name == names::GATEWAY_BRIDGE)?;
     let addresses = std::iter::once(address.into()).chain(state.mesh_ipv6_address().map(IpAddr::from));

@@ -48,18 +48,18 @@ impl ContainerRules {
         Some(Self { without, with: antispoof_plan(&few, record) })
     }
 
-    /// What it takes for the container to come.
+    /// The operations that add the container's rules.
     pub(crate) fn add(&self) -> Vec<Op> {
         firewall_delta_ops(&self.without, &self.with)
     }
 
-    /// What it takes for it to go.
+    /// The operations that remove the container's rules.
     pub(crate) fn remove(&self) -> Vec<Op> {
         firewall_delta_ops(&self.with, &self.without)
     }
 }
 
-/// Whether the host may lead clients to it by itself.
+/// Whether the host may forward mesh clients to it directly.
 fn serves_mesh(state: &State, record: &SandboxRecord) -> bool {
     state.node.as_ref().is_some_and(|node| node.ingress_endpoint(record).is_some_and(|leg| node.serves(leg)))
 }

@@ -36,7 +36,7 @@ const PUBLISHED: &str = "published";
 const ADDRESS_PUBLISHED: &str = "address-published";
 /// Published, and reached at the containers' own addresses.
 const OPEN: &str = "open";
-/// Where a machine with systemd-resolved asks for names (systemd-resolved.service(8)).
+/// The address of systemd-resolved's stub resolver (systemd-resolved.service(8)).
 const STUB_RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
 
 /// The host's table; none when nothing is on any local network, and there is no overlay here.

@@ -38,7 +38,7 @@ const MESH_SYSCTLS: [(&str, &str); 4] = [
     ("net/ipv4/ip_early_demux", "0"),
 ];
 
-/// The leg by which a sandbox is on the mesh's network.
+/// The sandbox's endpoint on the ingress network.
 pub(super) fn ingress_endpoint<'a>(state: &State, record: &'a SandboxRecord) -> Option<&'a Endpoint> {
     state.node.as_ref()?.ingress_endpoint(record)
 }
@@ -60,7 +60,7 @@ pub(super) fn needs_sysctl(sysctl: &str) -> bool {
     MESH_SYSCTLS.iter().any(|(name, _)| *name == sysctl) || sysctl.ends_with("/rp_filter")
 }
 
-/// A leg's addresses, with the lengths of their subnets.
+/// An endpoint's addresses, with their prefix lengths.
 pub(super) fn subnets(leg: &Endpoint) -> impl Iterator<Item = IpNet> {
     leg.ipv4().map(IpNet::from).into_iter().chain(leg.ipv6.as_ref().map(|ipv6| ipv6.address.into()))
 }

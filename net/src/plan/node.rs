@@ -204,7 +204,7 @@ fn plan_balancer(
     }
 }
 
-/// The mesh's leg on the gateway bridge, where the host sends what arrives at published ports.
+/// Plans the mesh's endpoint on the gateway bridge, to which the host sends traffic for published ports.
 fn plan_mesh_entry(state: &State, node: &NodeRecord, place: &NetnsId, plan: &mut Plan, scope: &mut Scope) {
     let Some((gateway_bridge, address)) = state.gateway_bridge().zip(node.ingress_gateway_address) else { return };
     plan_bridge(state, gateway_bridge, plan, scope);

@@ -21,8 +21,8 @@ use crate::ports;
 use crate::state::options::{GatewayMode, interface_prefix};
 use crate::state::{SandboxRecord, State};
 
-/// Whether the sandbox needs a leg on the gateway bridge: it is on an overlay that is not internal,
-/// and nothing else leads out.
+/// Whether the sandbox needs an endpoint on the gateway bridge: it is on an overlay that is not internal, and no other
+/// network gives it external access.
 pub(crate) fn needs_gateway_bridge(state: &State, intent: &SandboxIntent) -> Result<bool> {
     let mut needed = false;
     for endpoint in &intent.endpoints {
@@ -115,7 +115,7 @@ fn with_default_binding(ports: &[PortMapping], binding: Option<IpAddr>) -> Vec<P
     ports.iter().map(|port| PortMapping { host_ip: port.host_ip.or(binding), ..port.clone() }).collect()
 }
 
-/// Of two legs with addresses in common, the kernel would take one for what is meant for the other.
+/// Rejects endpoints with overlapping subnets: the kernel would route the traffic of one through the other.
 fn reject_overlapping_subnets(state: &State, endpoints: &[Endpoint]) -> Result<()> {
     let mut reached: Vec<(&Endpoint, Ipv4Net)> = Vec::new();
     for leg in endpoints {
@@ -138,7 +138,7 @@ fn reject_overlapping_subnets(state: &State, endpoints: &[Endpoint]) -> Result<(
     Ok(())
 }
 
-/// A name that is asked for may be another leg's already.
+/// Rejects a requested interface name that another endpoint already has.
 fn reject_duplicate_interfaces(intent: &SandboxIntent, endpoints: &[Endpoint]) -> Result<()> {
     let mut taken = BTreeSet::new();
     let mut names = endpoints.iter().map(|leg| leg.interface.as_str()).filter(|name| !name.is_empty());
@@ -238,7 +238,7 @@ fn resolve_endpoint(state: &State, intent: &EndpointIntent, before: Option<&Endp
     })
 }
 
-/// Of two containers with one MAC address, a bridge would lead to the one that has spoken last.
+/// Rejects a MAC address that is in use: a bridge would forward to whichever container sent a frame last.
 fn reject_duplicate_mac(state: &State, network: &NetworkId, mac: MacAddress) -> Result<()> {
     let mut legs = state.records().flat_map(|record| record.sandbox.endpoints.iter().map(move |leg| (record, leg)));
     let Some((other, leg)) = legs.find(|(_, leg)| leg.network == *network && leg.mac == mac) else { return Ok(()) };
@@ -292,7 +292,7 @@ fn local_address(
     }
 }
 
-/// The IPv6 side of a leg on a network that has one.
+/// Resolves the IPv6 side of an endpoint, if its network has IPv6.
 fn resolve_endpoint_ipv6(
     state: &State,
     network: &NetworkDefinition,
@@ -325,7 +325,7 @@ fn resolve_endpoint_ipv6(
     Ok(Some(Ipv6Leg { address, gateway: pool.gateway, default_route: false }))
 }
 
-/// eth0, eth1, … in order, or as a network has it; a leg that was there before keeps its name.
+/// Assigns eth0, eth1, … in order, or the network's own prefix; an existing endpoint keeps its name.
 fn name_interfaces(state: &State, endpoints: &mut [Endpoint], previous: Option<&SandboxRecord>) {
     let mut taken: BTreeSet<String> = endpoints.iter().map(|leg| leg.interface.clone()).collect();
     // A name that went with its leg in this very change is not given away: the old link goes first,
@@ -354,7 +354,7 @@ fn choose_ipv6_gateway(state: &State, wanted: &[EndpointIntent], endpoints: &mut
     }
 }
 
-/// The leg of the highest priority that leads out.
+/// The highest-priority endpoint with external access.
 fn default_route_endpoint<'a>(
     state: &State,
     wanted: &[EndpointIntent],

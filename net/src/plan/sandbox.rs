@@ -27,7 +27,7 @@ use crate::state::{DnsRedirect, SandboxRecord, State};
 /// The most that an MTU is unless another is asked for, in octets.
 const DEFAULT_MTU: u32 = 1500;
 
-/// Adds a sandbox: namespace, legs, bridges, rules.
+/// Adds a sandbox: namespace, endpoints, bridges, rules.
 pub(crate) fn plan_sandbox(state: &State, record: &SandboxRecord, plan: &mut Plan, scope: &mut Scope) -> Result<()> {
     let place = NetnsId::Named(names::sandbox_namespace(&record.intent.id));
     add_sandbox_to_scope(state, record, scope);
@@ -64,7 +64,7 @@ pub(crate) fn inherit_forwarding(record: &SandboxRecord, plan: &mut Plan) {
     }
 }
 
-/// Its legs as they were asked for, and as they are.
+/// Its endpoints, each as requested and as resolved.
 fn endpoints_with_intents(record: &SandboxRecord) -> impl Iterator<Item = (&EndpointIntent, &Endpoint)> {
     let legs = &record.sandbox.endpoints;
     let found = move |asked: &EndpointIntent| legs.iter().find(|leg| leg.network == *asked.network.id());
@@ -110,7 +110,7 @@ pub(crate) fn add_sandbox_to_scope(state: &State, record: &SandboxRecord, scope:
     }
 }
 
-/// The namespace in which a leg's outer end is.
+/// The namespace that holds the outer end of an endpoint's veth pair.
 pub(super) fn outer_namespace(state: &State, leg: &Endpoint) -> NetnsId {
     if leg.overlay { state.overlay_namespace(&leg.network) } else { NetnsId::Host }
 }
@@ -224,7 +224,7 @@ pub(crate) fn bridges_in_use(state: &State) -> Vec<String> {
 
 /// MTU of a new leg on a local network: what leaves over a narrower link, as those of tunnels and clouds are, should come through.
 pub(crate) fn endpoint_mtu(state: &State, network: &NetworkDefinition) -> u32 {
-    // What is still too large is cut on the way out, or its sender told.
+    // Packets that are still too large are fragmented on the way out, or their sender is notified.
     let fit = |mtu: u32| mtu.clamp(ipv6::MIN_MTU, DEFAULT_MTU);
     network.mtu.unwrap_or_else(|| state.way_out_mtu.map_or(DEFAULT_MTU, fit))
 }
@@ -307,7 +307,7 @@ pub(crate) fn sandbox_firewall(state: &State, record: &SandboxRecord) -> Option<
     (!ruleset.chains.is_empty()).then(|| Firewall::new(ruleset))
 }
 
-/// The same for IPv6: its DNS is asked over IPv4.
+/// The same for IPv6, without DNS rules: DNS queries use IPv4.
 pub(crate) fn sandbox_firewall_ipv6(state: &State, record: &SandboxRecord) -> Option<Firewall> {
     let mut ruleset = Ruleset { layer: Family::Ipv6.into(), ..Ruleset::default() };
     mesh::add_task_rules(record, mesh::ingress_endpoint(state, record)?, &mut ruleset);

@@ -41,7 +41,7 @@ pub(super) fn add_vxlan_filter(node: &NodeRecord, ruleset: &mut Ruleset) {
         // It would leave with its node's address.
         let to_nodes = vec![ruleset::load_destination(Family::Ipv4), E::InSet { set: NODES.to_owned() }];
         guard.rules.push(rule([of_container(), to_nodes, ruleset::discard()]));
-        // It may say that it is from anywhere, and to everybody.
+        // It may have any source and destination address.
         rules.push(rule([of_container(), ruleset::discard()]));
     }
     // Where addresses are translated between the nodes, they may arrive from others than they are known by.

@@ -116,7 +116,8 @@ impl Net {
         Ok(is_refused.then(|| {
             Finding::new(
                 "published ports of services are refused at ::1: bridged frames pass the rules of IPv6 here (br_netfilter)",
-                "nothing, if clients go on to 127.0.0.1; else sysctl -w net.bridge.bridge-nf-call-ip6tables=0",
+                "no action is needed if clients fall back to 127.0.0.1; otherwise run sysctl -w \
+                 net.bridge.bridge-nf-call-ip6tables=0",
             )
         }))
     }
@@ -348,7 +349,11 @@ fn neighbour_table_finding(small: &[(String, u32)]) -> Option<Finding> {
     (!settings.is_empty()).then(|| {
         Finding::new(
             "the kernel's neighbour table is small: with many containers, new connections fail",
-            format!("nothing before joining a swarm, which enlarges it; else sysctl -w {}", settings.join(" ")),
+            format!(
+                "no action is needed if this host will join a swarm, which enlarges the table; otherwise run \
+                     sysctl -w {}",
+                settings.join(" ")
+            ),
         )
     })
 }

@@ -23,7 +23,8 @@ use crate::plan;
 pub(crate) enum Part {
     /// An overlay, with its load balancer.
     Network(NetworkId),
-    /// A link in any other namespace, and what is on it: a container's leg, say. The namespace and the link's name.
+    /// A link in any other namespace, and what is on it: for example, a container's endpoint. Holds the namespace's and
+    /// the link's name.
     Leg(String, String),
     /// What else is in such a namespace: a container's, or that of an overlay which goes.
     Other(String),

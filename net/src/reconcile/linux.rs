@@ -79,7 +79,7 @@ impl Linux {
         }
     }
 
-    /// The socket in a namespace, opened when first asked for.
+    /// The socket in a namespace, opened on first use.
     pub(crate) fn socket(&mut self, place: &NetnsId, protocol: Protocol) -> Result<&NetlinkSocket> {
         let key = (place.clone(), protocol);
         if !self.sockets.contains_key(&key) {
@@ -93,7 +93,7 @@ impl Linux {
         }
     }
 
-    /// The routing socket in a namespace, opened when first asked for.
+    /// The routing socket in a namespace, opened on first use.
     pub(crate) fn route_socket(&mut self, place: &NetnsId) -> Result<&RouteSocket> {
         if !self.routing.contains_key(place) {
             let opened = self.run_in_namespace(place, RouteSocket::open)?;

@@ -31,7 +31,7 @@ use crate::model::{ipv6, names};
 /// Version of the record formats.
 pub(crate) const VERSION: u32 = 1;
 
-/// A sandbox as asked for and as resolved.
+/// A sandbox as requested and as resolved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SandboxRecord {
     pub(crate) version: u32,
@@ -113,13 +113,13 @@ impl NodeRecord {
         }
     }
 
-    /// A container's leg on the mesh's network.
+    /// A container's endpoint on the ingress network.
     pub(crate) fn ingress_endpoint<'a>(&self, record: &'a SandboxRecord) -> Option<&'a Endpoint> {
         let ingress = self.ingress()?;
         record.sandbox.endpoints.iter().find(|leg| leg.overlay && leg.network == ingress.id)
     }
 
-    /// Whether new clients are led to a leg on an overlay.
+    /// Whether new clients are forwarded to an overlay endpoint.
     pub(crate) fn serves(&self, leg: &Endpoint) -> bool {
         self.intent.endpoint(&leg.network, leg.address.addr()).is_some_and(|endpoint| endpoint.serving)
     }
@@ -154,7 +154,7 @@ const VXLAN_OVERHEAD: u32 = 50;
 /// Header (8), vector (8), padding and its length (up to 6) and tag (16) of ESP with AES-GCM (RFC 4106), in octets.
 const ESP_OVERHEAD: u32 = 38;
 
-/// What a service's mark is kept under.
+/// The key under which a service's mark is stored.
 pub(crate) fn mark_key(service: &ServiceIntent) -> String {
     format!("{}/{}", service.id, service.network)
 }

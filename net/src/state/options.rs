@@ -187,7 +187,7 @@ pub(crate) fn is_enabled(spec: &NetworkSpec, option: &str) -> bool {
     spec.options.get(option).and_then(|value| parse_bool(value)).unwrap_or(true)
 }
 
-/// The MTU that was asked for, in octets.
+/// The requested MTU, in octets.
 pub(crate) fn mtu(spec: &NetworkSpec) -> Result<Option<u32>> {
     let Some(text) = spec.options.get(MTU) else { return Ok(None) };
     match text.parse() {

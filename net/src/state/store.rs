@@ -61,7 +61,7 @@ pub struct NetworkSpec {
     pub ipv6_only: bool,
     /// No way out, and none in.
     pub internal: bool,
-    /// Its maker has called it attachable, as every network of a machine is.
+    /// It is created as attachable; every local network is attachable anyway.
     pub attachable: bool,
     /// Labels.
     pub labels: BTreeMap<String, String>,
@@ -530,7 +530,7 @@ fn empty_definition(name: &str, driver: NetworkDriver) -> Result<NetworkDefiniti
     })
 }
 
-#[expect(clippy::disallowed_methods, reason = "when a network was made is only shown")]
+#[expect(clippy::disallowed_methods, reason = "a network's creation time is only displayed")]
 fn now_seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_secs())
 }

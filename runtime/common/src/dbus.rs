@@ -225,10 +225,10 @@ impl Bus {
         Ok(Self { stream, serial: 0 })
     }
 
-    /// Asks for something, and waits for the answer.
+    /// Calls a method and waits for the reply.
     ///
     /// # Errors
-    /// The answer is no, or none comes.
+    /// The reply is an error, or none arrives.
     pub fn call(&mut self, object: &Object, method: &str, signature: &str, body: Text) -> Result<(), Failure> {
         self.serial += 1;
         self.stream.write_all(&encode_call(self.serial, object, method, signature, body))?;

@@ -53,7 +53,7 @@ impl<T: Keyed> KeyedSet<T> {
         self.0.range(keys).map(|(_, item)| item)
     }
 
-    /// What is not the same here as in `before`.
+    /// The items that differ from those in `before`.
     pub fn since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = Difference<'a, T>> {
         before.0.diff(&self.0).map(|difference| match difference {
             DiffItem::Add(_, new) => (None, Some(new)),
@@ -85,7 +85,7 @@ impl<T: Keyed> KeyedSet<T> {
         }
     }
 
-    /// Changes those that are meant; their keys, too, may be others then.
+    /// Applies `change` to the items that match `is_meant`; their keys may change too.
     pub fn change(&mut self, is_meant: impl Fn(&T) -> bool, mut change: impl FnMut(&mut T))
     where
         T: Clone,

@@ -18,7 +18,7 @@ pub struct Devices {
     problems: Vec<String>,
 }
 
-/// What there is of a name.
+/// The definition of a device name.
 #[derive(Debug)]
 struct DeviceEntry {
     spec: Arc<Spec>,

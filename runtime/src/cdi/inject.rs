@@ -13,7 +13,7 @@ use crate::kernel::{Device, DeviceNode, Hook, HookStage, KernelConfig, Mount, Mo
 /// How many unusable spec files are reported when a device is not found.
 const MAX_REPORTED_PROBLEMS: usize = 3;
 
-/// Gives a container the devices that are asked for.
+/// Adds the requested devices to a container.
 ///
 /// # Errors
 /// [`Error::InvalidConfig`]: there is no such device, the host lacks what it needs, or it needs what skep does not do.

@@ -14,7 +14,7 @@ const GPUS: [&str; 2] = ["nvidia.com/gpu", "amd.com/gpu"];
 pub const GPU_CAPABILITIES: [&str; 8] =
     ["gpu", "nvidia", "compute", "compat32", "graphics", "utility", "video", "display"];
 
-/// Devices that are asked for: by name, or as a number of graphics cards.
+/// Requested devices: by name, or as a number of GPUs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeviceRequest {

@@ -63,7 +63,7 @@ pub enum Owner {
 }
 
 impl Runtime {
-    /// Tells of what is at `path` in a container; a symbolic link stands for itself. It need not run.
+    /// Stats `path` in a container, without following a final symbolic link. The container need not run.
     ///
     /// # Errors
     /// [`Error::NoSuchPath`].
@@ -138,7 +138,8 @@ impl Runtime {
         Ok(())
     }
 
-    /// Tells what a container has made of its image's files, a directory before what is in it. It need not run.
+    /// Reports a container's changes to its image's files, each directory before its contents. The container need not
+    /// run.
     ///
     /// # Errors
     /// [`Error::NoSuchContainer`]; a file cannot be read, or `tell` fails.

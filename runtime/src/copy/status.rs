@@ -25,7 +25,7 @@ pub struct PathStatus {
     pub leads_to: Option<String>,
 }
 
-/// Tells of what is at `path` below `root`; a symbolic link is not followed, unless it is said to be a directory.
+/// Stats `path` below `root`; a symbolic link is followed only if the path is written as a directory.
 pub(super) fn stat_path(root: &Root, path: &str) -> io::Result<PathStatus> {
     let named = SplitPath::parse(path);
     let (status, leads_to) = match &named.name {

@@ -17,7 +17,7 @@ use crate::records::roots::Roots;
 /// Bytes from which on the journal is rotated: some thousand events; docker remembers 256.
 pub(super) const SIZE_MAX: u64 = 1 << 20;
 
-/// Bytes of one event. What takes more is told without its long texts.
+/// Maximum size of one event, in bytes. A larger one is recorded without its long texts.
 const LINE_MAX: usize = 64 << 10;
 
 /// Bytes of a text that is not a long one.

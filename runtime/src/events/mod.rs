@@ -83,7 +83,7 @@ fn attributes<const N: usize>(pairs: [(&str, &str); N]) -> BTreeMap<String, Stri
 }
 
 impl Journal {
-    /// Something happened to a container; `more` is said beside its labels, image and name.
+    /// Records a container event; `more` adds attributes to its labels, image and name.
     pub fn container(&self, record: &ContainerRecord, action: &str, more: &[(&str, &str)]) {
         let mut said = record.resolved.labels.clone();
         said.extend(more.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
@@ -147,7 +147,7 @@ impl Journal {
         }
     }
 
-    /// They are not any more.
+    /// Records that a container's volumes were unmounted.
     pub(crate) fn unmounted(&self, record: &ContainerRecord) {
         for (name, _) in volumes(record) {
             let said = attributes([("container", &record.id), ("driver", "local")]);

@@ -173,7 +173,7 @@ fn create_container(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Resul
     let container = match built {
         Ok(container) => container,
         Err(error) => {
-            // The first process' own words say more.
+            // // The init process's own error is more specific.
             read_messages(&channel, &mut report, |_| false).map_err(syscall_error("recvmsg"))?;
             return Err(report.failure.map_or(error, KernelError::Process));
         }
@@ -246,7 +246,7 @@ fn build_with_libcontainer(
     builder.as_init(bundle).with_systemd(false).build().map_err(create)
 }
 
-/// Without that libcontainer could not remove what it took for a cgroup, see [`CgroupMask`]: we clean up after it.
+/// /// Strips libcontainer's error about removing the dummy cgroup, see [`CgroupMask`]: skep does that cleanup itself.
 fn strip_cleanup_error(error: LibcontainerError) -> Box<LibcontainerError> {
     let cause = error.to_string().split_once(". error during cleanup").map(|(cause, _)| cause.to_owned());
     Box::new(cause.map_or(error, LibcontainerError::Other))

@@ -178,14 +178,14 @@ fn copy_sparse_data(mut from: &File, mut to: &File, length: u64) -> io::Result<(
             Ok(begin) => (begin, seek(from, begin, Whence::SeekHole)?.min(length)),
             // Nothing but a hole is left.
             Err(Errno::ENXIO) => return Ok(()),
-            // The file system does not tell.
+            // // The file system does not report holes.
             Err(Errno::EINVAL | Errno::EOPNOTSUPP) => (position, length),
             Err(error) => return Err(error.into()),
         };
         from.seek(SeekFrom::Start(begin))?;
         to.seek(SeekFrom::Start(begin))?;
         if io::copy(&mut from.take(end.saturating_sub(begin)), &mut to)? == 0 {
-            // Cut short under our eyes.
+            // // The source was truncated during the copy.
             return Ok(());
         }
         position = end;

@@ -118,7 +118,7 @@ fn build_plan(config: &ExecConfig<'_>, warnings: &mut Vec<String>) -> Result<Pla
     let container = config.container;
     let privileged = config.privileged || container.privileged;
     let filter = seccomp::container_filter(container, &config.process, privileged)?;
-    // As docker: what was told when the container started is not told again.
+    // // As in Docker, warnings from the container's start are not repeated.
     let confinement = Confinement::for_container(container, &mut Vec::new())?;
     let plan = Plan::new(&config.process, privileged, filter, confinement, warnings)?;
     let cgroups = Paths::find(&container.cgroup)?;

@@ -44,7 +44,7 @@ pub(crate) fn is_prepared() -> bool {
 }
 
 /// The mount namespace of the first execution, as links below /proc/PID/ns name it.
-#[expect(clippy::disallowed_methods, reason = "the mark is what the first execution leaves to the second")]
+#[expect(clippy::disallowed_methods, reason = "the first execution passes this variable to the re-executed process")]
 pub(super) fn original_mount_namespace() -> Option<String> {
     std::env::var(ORIGINAL_NAMESPACE_VAR).ok()
 }
@@ -147,7 +147,7 @@ fn execute_again(program: &Path, environment: &[CString]) -> KernelError {
 }
 
 /// This process' environment, to be handed on.
-#[expect(clippy::disallowed_methods, reason = "it is not read, but handed on as it is")]
+#[expect(clippy::disallowed_methods, reason = "the environment is passed on unchanged, not interpreted")]
 pub(super) fn own_environment() -> Vec<CString> {
     let entry = |(name, value): (OsString, OsString)| [name.into_vec(), value.into_vec()].join(&b'=');
     std::env::vars_os().filter_map(|variable| CString::new(entry(variable)).ok()).collect()

@@ -76,7 +76,7 @@ pub(super) fn reset_inherited_state() -> Result<(), ProcessError> {
         let signals = machine.ram_total() / BYTES_PER_SIGNAL;
         set_limit_best_effort(Resource::RLIMIT_SIGPENDING, signals, signals);
     }
-    // The ordinary scheduler and nice value; no turn of its own at the disks, which then follows that.
+    // // The default scheduler and nice value; no explicit I/O priority, so that it follows the nice value.
     schedule::set_scheduling(&Scheduling::default()).ok();
     schedule::set_io_priority(0, 0).ok();
     schedule::reset_cpu_affinity().ok();

@@ -45,7 +45,7 @@ pub(super) fn execute(program: &[CString], environment: &[CString], channel: Bor
     }
 }
 
-/// The init's whole life; the result is its exit code. `words` is what [`execute`] has put behind its name.
+/// /// The init's entry point; returns its exit code. `words` are the arguments that [`execute`] put after its name.
 pub(crate) fn main(words: impl Iterator<Item = OsString>) -> i32 {
     // It was executed by way of a link, whose name it has.
     nix::sys::prctl::set_name(c"docker-init").ok();

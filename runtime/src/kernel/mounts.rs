@@ -461,7 +461,7 @@ impl Stage {
         Ok(files)
     }
 
-    /// Binds the source at the hidden place and gives it its flags.
+    /// /// Binds the source in the staging directory and sets its flags.
     fn stage_bind(&self, wanted: &Mount, source: &Path, index: usize) -> Result<(PathBuf, SFlag)> {
         let MountKind::Bind { subpath, propagation, recursive, writable_below, nosuid, nodev, noexec, .. } =
             &wanted.kind

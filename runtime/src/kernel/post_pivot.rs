@@ -51,7 +51,7 @@ pub(crate) struct PostPivotConfig {
     pub(crate) device_nodes: Vec<DeviceNode>,
     /// What SELinux calls the container's files.
     pub(crate) label: String,
-    /// For who makes the container, once all is mounted: see [`super::propagation::join`].
+    /// /// Peer groups to join once everything is mounted: see [`super::propagation::join`].
     pub(crate) peers: Vec<Peer>,
 }
 

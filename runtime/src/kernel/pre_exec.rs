@@ -29,7 +29,7 @@ use super::{inherited, init};
 use crate::kernel::sys::schedule::{self, MemoryPolicy, Scheduling};
 use crate::kernel::sys::{self, FilterInstruction};
 
-/// Where programs are looked for when the environment does not say.
+/// /// The search path used when the environment has no PATH.
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Everything about the process that can be decided outside the container.
@@ -415,7 +415,7 @@ fn enter_working_directory(directory: &str) -> Result<(), ProcessError> {
     }
 }
 
-/// The kernel's words without Rust's "(os error N)".
+/// /// The errno description without Rust's "(os error N)".
 pub(crate) fn errno_text(error: io::Error) -> String {
     let text = error.to_string();
     let words = text.split(" (os error").next().unwrap_or_default();

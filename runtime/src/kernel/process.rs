@@ -57,7 +57,7 @@ pub(crate) fn own_pidfd() -> Option<std::os::fd::OwnedFd> {
 }
 
 /// The time to write into files.
-#[expect(clippy::disallowed_methods, reason = "a container lives by the machine's own clock: this is the one place")]
+#[expect(clippy::disallowed_methods, reason = "containers use the host's real clock, and only this function reads it")]
 pub(crate) fn now() -> Timestamp {
     Timestamp::now()
 }

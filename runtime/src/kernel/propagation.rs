@@ -1,9 +1,9 @@
 //! Shared mount propagation from a container to the host: `-v /a:/b:rshared`.
 //!
-//! The process that creates a container has left the groups in which the host's mounts tell each other of what is mounted below them (see
-//! [`super::harden`]), and nobody comes back by making mounts. So [`find`] looks for the host's own mount, by way of a process
-//! that is where this one came from, and [`join`] puts the container's into the group of that one once everything is in its
-//! place: what was mounted there before is the container's alone.
+//! //! The process that creates a container has left the peer groups of the host's mounts (see [`super::harden`]), and
+//! new mounts cannot rejoin them. So [`find`] locates the host's mount through a process in the original mount
+//! namespace, and [`join`] adds the container's mount to its peer group once everything is mounted: earlier submounts
+//! stay private to the container.
 
 use std::fs;
 use std::io;

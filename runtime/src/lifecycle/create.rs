@@ -392,7 +392,9 @@ fn validate(config: &ContainerConfig) -> Result<()> {
         return invalid("conflicting options: port publishing and the container type network mode".to_owned());
     }
     if without_network && !config.endpoints.is_empty() {
-        return invalid("conflicting options: networks to join and a network mode without any".to_owned());
+        return invalid(
+            "conflicting options: cannot connect to networks in the host, none or container network mode".to_owned(),
+        );
     }
     Ok(())
 }

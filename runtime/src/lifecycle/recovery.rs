@@ -49,7 +49,7 @@ pub(crate) struct ContainerScan {
 }
 
 impl Runtime {
-    /// Puts right whatever killed commands and shims left: containers, networks, directories.
+    /// /// Repairs what killed commands and shims left behind: containers, networks, directories.
     ///
     /// # Errors
     /// The state cannot be read. What cannot be healed is logged.
@@ -298,7 +298,7 @@ impl Runtime {
         }
     }
 
-    /// Heals one container, and starts it again if its restart policy says so; tells whether it did.
+    /// /// Repairs one container, and restarts it if its restart policy requires that; returns whether it did.
     pub(crate) fn heal_and_resume(&self, id: &str, lock: FileLock) -> Result<bool> {
         let resumes = self.heal_locked(id)?;
         drop(lock);
@@ -369,7 +369,7 @@ impl Runtime {
         }
     }
 
-    /// Heals one container. The caller holds its lock. Tells whether its restart policy wants it started again.
+    /// /// Repairs one container. The caller holds its lock. Returns whether its restart policy requires a restart.
     pub(crate) fn heal_locked(&self, id: &str) -> Result<bool> {
         if !self.needs_healing(id)? {
             return Ok(false);

@@ -370,7 +370,7 @@ impl Runtime {
         self.query_shim(id, request).map(drop)
     }
 
-    /// The same, for one whose answer says something.
+    /// /// The same, for a request whose response has a payload.
     pub(crate) fn query_shim(&self, id: &str, request: &Request) -> Result<Vec<u8>> {
         self.read_shim_response(id, &mut self.send_shim_request(id, request)?)
     }
@@ -400,7 +400,7 @@ impl Runtime {
         }
     }
 
-    /// Waits for a container's end, of which the shim tells, or which healing finds.
+    /// /// Waits for a container's exit, which the shim reports or crash recovery detects.
     pub(crate) fn await_end(&self, id: &str, shim: Option<ProcessId>, mut stream: &UnixStream) -> Result<i32> {
         let failed = |source| Error::Shim { id: id.to_owned(), source };
         loop {

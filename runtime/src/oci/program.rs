@@ -34,7 +34,7 @@ pub(super) struct ProcessContext<'a> {
     pub(super) state: &'a State<'a>,
 }
 
-/// Checks and converts; what this host cannot give is told by `warnings`.
+/// /// Validates and converts; what this host cannot provide is reported in `warnings`.
 pub(super) fn plan(wanted: &Wanted, around: ProcessContext<'_>, warnings: &mut Vec<String>) -> Result<Plan> {
     let process = convert_process(wanted)?;
     let filter = around.filter.map(|filter| compile_seccomp(filter, around.filters)).transpose()?.flatten();

@@ -326,7 +326,7 @@ impl Volumes {
         self.emit_create_event(name)
     }
 
-    /// Has the journal tell of a volume that is on record now.
+    /// /// Writes the `create` event of a volume whose record now exists.
     fn emit_create_event(&self, name: &str) -> Result<Volume> {
         self.runtime.journal().volume("create", name);
         self.get(name)

@@ -24,7 +24,7 @@ pub(super) fn lock(run_root: &Path) -> PathBuf {
     run_root.join("keeper.lock")
 }
 
-/// Says which process it is.
+/// /// The file that records the keeper's process ID.
 fn record_path(run_root: &Path) -> PathBuf {
     run_root.join("keeper.json")
 }

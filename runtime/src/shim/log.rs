@@ -212,7 +212,7 @@ impl LogProcess {
         self.why = why;
     }
 
-    /// Says where lines are missing, if any are.
+    /// /// Writes a notice of the dropped lines, if there are any.
     fn report_lost_lines(&mut self) {
         if self.lost > 0 {
             let missing = LogEntry::missing(process::now(), self.lost, self.why);

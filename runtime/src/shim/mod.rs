@@ -85,7 +85,7 @@ struct ShimContext {
 struct Shim {
     place: ShimContext,
     rules: SupervisionSettings,
-    /// What state.json says, or is about to.
+    /// /// The current or pending contents of state.json.
     state: ContainerState,
     phase: Phase,
     backoff: Backoff,

@@ -17,7 +17,7 @@ const READ_SIZE: usize = 16 << 10;
 /// Passes output on.
 pub(super) struct Output {
     pub(super) log: Log,
-    /// Empty while the container has said nothing.
+    /// /// Empty until the container writes output.
     buffer: Vec<u8>,
 }
 

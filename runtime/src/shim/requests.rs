@@ -30,7 +30,7 @@ impl Shim {
         }
     }
 
-    /// A client has said something, or is gone.
+    /// /// A client has sent data or has disconnected.
     pub(super) fn on_client(&mut self, index: usize) {
         let had_stdin = self.clients.client_mut(index).wants_stdin();
         for (frame, payload) in self.clients.client_mut(index).read() {

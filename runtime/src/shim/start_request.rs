@@ -50,7 +50,7 @@ pub(super) fn receive(roots: Roots, id: String, starter: UnixStream) -> Result<S
     Ok(StartInputs { place: ShimContext { roots, paths, id, mounts }, starter, order, first_client, dns, files, lock })
 }
 
-/// Tells the starter how it went. It may have been killed: the container goes on.
+/// /// Reports the outcome to the starter. It may have been killed: the container keeps running.
 pub(super) fn report(starter: &mut UnixStream, report: &StartReport) {
     let mut text = serde_json::to_vec(report).unwrap_or_default();
     text.push(b'\n');

@@ -54,7 +54,7 @@ fn files_go_into_containers_and_come_back() {
 
     // All of it while it runs, but for what is the kernel's.
     let whole = node.skep(&["cp", "copied:/", &path("whole")]);
-    assert!(whole.code == 0 && whole.stderr.contains("devices left out"), "{whole}");
+    assert!(whole.code == 0 && whole.stderr.contains("device files were skipped"), "{whole}");
     assert!(here.join("whole/data/deep/file").exists() && !here.join("whole/dev/null").exists());
     assert_eq!(fs::read_dir(here.join("whole/proc")).unwrap().count(), 0);
 

@@ -24,7 +24,7 @@ use crate::hijack::{ClientReader, Hijack, LIVENESS_PROBE_INTERVAL};
 use crate::query::{Flag, IgnoredBody, Query};
 use crate::version::Version;
 
-/// What a client is sent.
+/// The output stream sent to a client.
 type OutputChunks = BoxStream<'static, io::Result<Bytes>>;
 
 #[derive(Default, Deserialize)]
@@ -55,7 +55,7 @@ pub(super) async fn attach(
     Ok(hijack.connect(framing.content_type(version), connected))
 }
 
-/// `GET /containers/ID/attach/ws`: both outputs in one, as the program writes them.
+/// `GET /containers/ID/attach/ws`: stdout and stderr in one stream, in the order the process writes them.
 pub(super) async fn attach_websocket(
     State(node): State<Node>,
     version: Version,
@@ -91,7 +91,7 @@ async fn serve_websocket(socket: WebSocket, attached: PreparedAttach, version: V
     let mut pieces = attached.into_output_stream(typed, StdinEofAction::Leaves, Framing::Raw);
     let mut rest = Vec::new();
     loop {
-        // Cancel safe: a piece is taken as a whole, or left.
+        // Cancel safe: a chunk is either received whole or stays in the stream.
         let message = match timeout(LIVENESS_PROBE_INTERVAL, pieces.next()).await {
             Ok(Some(Ok(piece))) => to_websocket_message(piece, &mut rest, version),
             Ok(_) => break,

@@ -43,7 +43,7 @@ pub(super) async fn create(
         Ok::<_, Error>(request)
     });
     let mut created = node.engine.create_container(request.await?).await.map_err(|error| match error.kind() {
-        // Docker's client takes each 404 for an image that is not here, and pulls it.
+        // Docker's client treats any 404 as a missing image, and pulls it.
         ErrorKind::NotFound => Failure::from(error).with_status(StatusCode::BAD_REQUEST),
         _ => error.into(),
     })?;

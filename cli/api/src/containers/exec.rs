@@ -95,7 +95,13 @@ fn stream_exec_output(
         let input = match input.await {
             Ok(Ok(input)) => input,
             Ok(Err(error)) => return stream::iter([refused(&chain_of(&error))]).left_stream(),
-            Err(_) => return stream::iter([refused("the program was lost")]).left_stream(),
+            Err(_) => {
+                return stream::iter([refused(
+                    "the exec process did not start: the server task supervising it \
+                         ended unexpectedly",
+                )])
+                .left_stream();
+            }
         };
         let left = async move { typist.forward_to(&input).await };
         let pieces = ReceiverStream::new(outputs).filter_map(move |output| {

@@ -22,7 +22,7 @@ use tokio_util::task::TaskTracker;
 use crate::failure::{Failure, Result};
 use crate::transfer::ActivityGuard;
 
-/// Programs that are known at once; then the oldest one that does not run is forgotten.
+/// Maximum number of exec instances stored; beyond it, the oldest one that is not running is dropped.
 const MAX_EXECS: usize = 1024;
 /// How long an otherwise idle server stays up after the last exec exits, so that clients can read the exit code.
 const LINGER_AFTER_EXIT: Duration = Duration::from_secs(180);
@@ -71,7 +71,7 @@ enum Stage {
 
 /// The starting client's handle on an exec process.
 pub(super) struct StartedExec {
-    /// Its input, once it runs; or why it does not.
+    /// Its input once it runs, or the error that prevented it from starting.
     pub(super) input: oneshot::Receiver<Result<SessionInput, Error>>,
     /// Its output. Dropping the receiver detaches the client.
     pub(super) outputs: mpsc::Receiver<Output>,
@@ -100,10 +100,10 @@ impl Execs {
         Ok(id)
     }
 
-    /// The program with this id.
+    /// The exec instance with this ID.
     ///
     /// # Errors
-    /// It is not known, or not any more.
+    /// The instance does not exist, or has been dropped.
     pub(super) fn find(&self, id: &str) -> Result<Arc<Exec>> {
         let found = lock(&self.0.known).iter().find(|exec| exec.id == id).cloned();
         found.ok_or_else(|| Failure::new(StatusCode::NOT_FOUND, format!("No such exec instance: {id}")))
@@ -187,7 +187,7 @@ impl Exec {
                 Stage::Asked | Stage::Starting | Stage::Ended(_) => return,
             }
         };
-        // One that has ended meanwhile needs no size.
+        // The size is irrelevant if the process has exited meanwhile.
         input.send(Input::Window { rows, columns }).await.ok();
     }
 

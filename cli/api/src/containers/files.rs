@@ -91,7 +91,7 @@ pub(super) async fn export(State(node): State<Node>, Path(id): Path<String>) -> 
     stream_response("application/octet-stream", move |archive| node.engine.export_container(&id, archive)).await
 }
 
-/// `GET /containers/ID/changes`: written as they are found.
+/// `GET /containers/ID/changes`: streams changes as they are found.
 pub(super) async fn changes(State(node): State<Node>, Path(id): Path<String>) -> Result<Response> {
     stream_response("application/json", move |answer| {
         let mut before = "[";

@@ -58,7 +58,7 @@ pub(super) async fn list(
     version: Version,
     Query(asked): Query<ListParams>,
 ) -> Result<Response> {
-    // Some clients always say how many, and mean all by -1.
+    // Some clients always send a limit, with -1 meaning all.
     let limit = parse_number_param::<i64>("limit", &asked.limit)?.and_then(|limit| usize::try_from(limit).ok());
     let request = ListContainers {
         all: asked.all.0,
@@ -87,7 +87,7 @@ pub(super) async fn list(
     Ok(([(header::CONTENT_TYPE, "application/json")], told.await?).into_response())
 }
 
-/// What a list of this version says of health checks.
+/// The health field of a list entry in this API version.
 fn health_for_version(found: Option<SummaryHealth>, version: Version) -> Option<SummaryHealth> {
     let none = || SummaryHealth { status: "none".to_owned(), failing_streak: 0 };
     (version >= Version(52)).then(|| found.unwrap_or_else(none))

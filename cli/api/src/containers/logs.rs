@@ -1,4 +1,4 @@
-//! `GET /containers/ID/logs`.
+//! Streams a container's logs to a client (`GET /containers/ID/logs`).
 
 use std::convert::Infallible;
 
@@ -24,7 +24,7 @@ use crate::json_stream::JsonStreamFormat;
 use crate::query::{Flag, Query};
 use crate::version::Version;
 
-/// Lines as they come.
+/// A stream of log entries.
 pub(super) type Entries = BoxStream<'static, Result<LogEntry, Error>>;
 
 #[derive(Default, Deserialize)]
@@ -46,7 +46,7 @@ impl LogsParams {
         if !self.stdout.0 && !self.stderr.0 {
             return Err(Failure::bad_request("Bad parameters: you must choose at least one stream"));
         }
-        // Some clients say 0 where they mean no limit.
+        // Some clients send 0 to mean no limit.
         let time = |text: &str| (!matches!(text, "" | "0")).then(|| parse_time_arg(text, now)).transpose();
         Ok(LogOptions {
             follow: self.follow.0,

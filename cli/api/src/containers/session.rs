@@ -14,7 +14,7 @@ use crate::failure::{Failure, Result};
 use crate::frames::{Channel, Framing};
 use crate::hijack::ClientReader;
 
-/// Bytes of what a client types that are passed on at once.
+/// Maximum number of bytes of client input forwarded at once.
 const STDIN_BUFFER_SIZE: usize = 8 << 10;
 
 /// Parses a client's detach keys. An empty string selects the default keys.

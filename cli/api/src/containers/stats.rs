@@ -1,4 +1,4 @@
-//! `GET /containers/ID/stats`.
+//! Streams a container's resource usage to a client (`GET /containers/ID/stats`).
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::json_stream::JsonStreamFormat;
 use crate::query::{Flag, Query};
 use crate::version::Version;
 
-/// Between two samples.
+/// Time between two samples.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default, Deserialize)]
@@ -42,7 +42,7 @@ pub(super) async fn stats(
         return Err(Failure::bad_request("cannot have stream=true and one-shot=true"));
     }
     let samples = node.engine.stats(&id, INTERVAL).await?;
-    // It ends with the container.
+    // The stream ends when the container does.
     let told = samples.scan(None, |before: &mut Option<Stats>, sample| {
         let stats = sample.ok().map(|sample| to_docker_stats(sample, before.as_ref()));
         before.clone_from(&stats);

@@ -62,7 +62,7 @@ pub(super) async fn pull(node: Node, asked: &CreateParams, headers: &HeaderMap) 
     Ok(transfer::progress_response(transfer::check_first_item(lines).await?))
 }
 
-/// What is to be pulled, and whether that is all of a repository. The tag may be a digest.
+/// Returns the reference to pull, and whether it means all tags of the repository. The tag may be a digest.
 fn parse_image_and_tag(image: &str, tag: &str) -> Result<(Reference, bool)> {
     let image = image.strip_suffix(':').unwrap_or(image);
     let reference = parse_reference(image)?;

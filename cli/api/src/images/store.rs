@@ -74,7 +74,7 @@ fn summary_to_json(image: &Summary, manifest: Option<&Descriptor>, with_identity
     told
 }
 
-/// The manifests of images, by the images' ids, for clients that know of them.
+/// Manifest descriptors by image ID; empty for API versions that lack them.
 pub(crate) fn manifest_descriptors<'a>(
     engine: &Engine,
     ids: impl IntoIterator<Item = &'a str>,
@@ -94,7 +94,7 @@ fn image_identity<'a>(digests: impl Iterator<Item = &'a String>) -> Option<Value
     (!pulled.is_empty()).then(|| json!({ "Pull": pulled }))
 }
 
-/// The same image for a client of that version.
+/// Adapts an image summary to the client's API version.
 pub(crate) fn adapt_summary_to_version(image: &mut Summary, version: Version) {
     let is_nameless = |names: &Option<Vec<String>>| names.iter().flatten().next().is_none();
     if version < Version(43) && is_nameless(&image.repo_tags) && is_nameless(&image.repo_digests) {

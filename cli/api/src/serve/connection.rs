@@ -55,7 +55,7 @@ impl Connection {
         Self { stream, guest: Some(guest) }
     }
 
-    /// Another descriptor of it, if it is a unix socket.
+    /// A duplicate of the file descriptor, if this is a Unix socket.
     pub(super) fn local_socket(&self) -> Option<OwnedFd> {
         let stream: &dyn Any = self.stream.as_ref();
         stream.downcast_ref::<UnixStream>()?.as_fd().try_clone_to_owned().ok()

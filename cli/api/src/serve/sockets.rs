@@ -17,9 +17,9 @@ use super::connection::Stream;
 use super::tcp::Tcp;
 use super::{Identity, Listening, ServeError, ServeOptions, TcpClients};
 
-/// Connections that wait to be let in.
+/// Maximum number of connections waiting to be accepted.
 const LISTEN_BACKLOG: u32 = 1024;
-/// What a client may take for TLS' handshake.
+/// Time limit for a client's TLS handshake.
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// TCP keepalive: idle time, probe interval and probe count.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
@@ -106,7 +106,7 @@ impl AcceptedConnection {
     /// Performs the TLS handshake, if any, and returns the stream.
     ///
     /// # Errors
-    /// The client is not let in, or takes too long.
+    /// The client is rejected, or the handshake times out.
     pub(super) async fn handshake(self) -> io::Result<Box<dyn Stream>> {
         match self.tls {
             None => Ok(self.stream),

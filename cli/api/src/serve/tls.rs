@@ -18,7 +18,7 @@ use super::ServeError;
 pub struct TlsFiles {
     /// The CAs that sign client certificates.
     pub authorities: PathBuf,
-    /// The server's certificate, followed by those between it and its authority.
+    /// The server's certificate, followed by any intermediate certificates.
     pub certificate: PathBuf,
     /// Its key.
     pub key: PathBuf,
@@ -50,7 +50,7 @@ impl TlsFiles {
 pub struct Identity {
     /// The source path, for error messages.
     pub origin: PathBuf,
-    /// The server's certificate, followed by those between it and its authority.
+    /// The server's certificate, followed by any intermediate certificates.
     pub certificate: Vec<u8>,
     /// Its key.
     pub key: Vec<u8>,

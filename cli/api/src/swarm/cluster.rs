@@ -31,7 +31,7 @@ async fn inspect(State(node): State<Node>) -> Result<Json<Swarm>> {
     Ok(Json(node.engine.swarm().await?.inspect().await?))
 }
 
-/// Answers the id of this node.
+/// Responds with this node's ID.
 async fn init(
     State(node): State<Node>,
     version: Version,
@@ -62,7 +62,7 @@ async fn leave(State(node): State<Node>, Query(asked): Query<LeaveParams>) -> Re
     if let Some(warning) =
         node.engine.swarm_leave(asked.force.0, &node.program).await.map_err(conflict_as_unavailable)?
     {
-        // Clients expect no answer.
+        // Clients expect no response body.
         tracing::warn!(warning, "this node has left the swarm");
     }
     Ok(())

@@ -111,7 +111,7 @@ async fn logs_response(
     Ok((content_type, Body::from_stream(pieces)).into_response())
 }
 
-/// Writes lines as docker's clients take them apart.
+/// Formats log lines the way Docker's clients parse them.
 struct LogFormatter {
     swarm: Swarm,
     framing: Framing,
@@ -148,7 +148,7 @@ impl LogFormatter {
         if let Some(details) = known.get(&line.task_id) {
             return details.clone();
         }
-        // A task that is gone has none of its own any more.
+        // A removed task no longer has details of its own.
         let mut details = self.swarm.log_details(&line.task_id).await.unwrap_or_default();
         let place = [("node", &line.node_id), ("service", &line.service_id), ("task", &line.task_id)];
         details.extend(place.map(|(kind, id)| (format!("com.docker.swarm.{kind}.id"), id.clone())));

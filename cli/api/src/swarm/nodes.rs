@@ -1,4 +1,4 @@
-//! `/nodes`.
+//! Handlers that list, inspect, update and remove swarm nodes.
 
 use axum::extract::{Path, State};
 use axum::routing::{get, post};

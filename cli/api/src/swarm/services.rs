@@ -1,4 +1,4 @@
-//! `/services`.
+//! Handlers that list, inspect, create, update and remove swarm services.
 
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
@@ -104,7 +104,7 @@ async fn create(
     Ok((StatusCode::CREATED, Json(created)))
 }
 
-/// Ansible asks for `host` by the id that it has on this machine, which the swarm does not know.
+/// Ansible refers to `host` by its local network ID, which the swarm does not know.
 async fn name_builtin_networks(node: &Node, spec: &mut ServiceSpec) {
     for networks in [&mut spec.task_template.networks, &mut spec.networks] {
         for attachment in networks.as_deref_mut().unwrap_or_default() {
@@ -134,7 +134,7 @@ struct UpdateParams {
 }
 
 impl UpdateParams {
-    /// Whether images are to be pulled with the credentials of before the last change, where none are given.
+    /// Whether to pull with the previous spec's credentials when the request has none.
     fn with_previous_auth(&self) -> Result<bool> {
         match self.registry_auth_from.as_str() {
             "" | "spec" => Ok(false),

@@ -1,4 +1,4 @@
-//! `/tasks`.
+//! Handlers that list and inspect swarm tasks.
 
 use axum::extract::{Path, State};
 use axum::routing::get;

@@ -37,7 +37,7 @@ const NO_BUILDKIT: &str = "skep has no BuildKit for this client, and builds with
                            docker buildx";
 /// Prefixes of a remote context URL. Anything else would name a file on this host.
 const REMOTE_CONTEXT_PREFIXES: [&str; 5] = ["http://", "https://", "git://", "git@", "github.com/"];
-/// Lines that wait for the client. When there are more, the build waits.
+/// Number of output lines queued for the client. The build blocks when the queue is full.
 const OUTPUT_QUEUE_LEN: usize = 64;
 const LINE_BYTES_MAX: u64 = 16 << 10;
 
@@ -56,7 +56,7 @@ pub(super) async fn build(
     let (teller, lines) = mpsc::channel(OUTPUT_QUEUE_LEN);
     let (last, wanted) = (teller.clone(), request.clone());
     let work = async move {
-        // Closed with this, when the client leaves.
+        // Closed when this future is dropped, that is, when the client disconnects.
         let _here = here;
         let built = transfer::read_body_blocking(body, move |archive| {
             // Spawn only now, so that a request waiting for a permit holds no thread.
@@ -119,7 +119,7 @@ fn failed_step(line: &str) -> Option<String> {
     Some(format!("The command '/bin/sh -c {command}' returned a non-zero code: {code}"))
 }
 
-/// What clients look for at the end.
+/// The final lines that clients parse.
 fn success_lines(request: &BuildImage, id: &ImageId) -> Vec<Line> {
     if request.quiet {
         return vec![Line::stream(format!("{id}\n"))];
@@ -139,7 +139,7 @@ struct Ulimit {
     hard: i64,
 }
 
-/// What is built, and how.
+/// Parses the query parameters into a build request.
 fn parse_build_request(asked: &QueryPairs) -> Result<BuildImage> {
     let one = |name: &str| asked.of(name).into_iter().next().unwrap_or_default();
     let is_set = |name: &str| Flag::of(&one(name)).0;
@@ -175,7 +175,7 @@ fn parse_build_request(asked: &QueryPairs) -> Result<BuildImage> {
     })
 }
 
-/// The flags of the command line that stand for docker's parameters.
+/// Converts Docker's query parameters to command-line build flags.
 fn to_build_flags(asked: &QueryPairs) -> Result<Vec<(String, String)>> {
     let mut options: Vec<(&str, String)> = Vec::new();
     for (name, option) in [("extrahosts", "add-host"), ("securityopt", "security-opt")] {
@@ -205,7 +205,7 @@ fn to_build_flags(asked: &QueryPairs) -> Result<Vec<(String, String)>> {
         ("target", "target"),
     ] {
         let value = asked.of(name).into_iter().next();
-        // A set of processors may well be the first one alone.
+        // For a cpuset, `0` is a real value: the first CPU.
         let is_given = |value: &String| match value.as_str() {
             "" | "default" => false,
             "0" => name.starts_with("cpuset"),

@@ -1,4 +1,4 @@
-//! `GET /events`.
+//! Streams engine events to a client (`GET /events`).
 
 use axum::body::Body;
 use axum::extract::State;

@@ -1,4 +1,4 @@
-//! `GET /system/df`.
+//! Reports the disk usage of images, containers, volumes and the build cache (`GET /system/df`).
 
 use axum::Json;
 use axum::extract::State;

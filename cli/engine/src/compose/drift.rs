@@ -16,7 +16,7 @@ const TOOL_LABEL_PREFIX: &str = "com.docker.";
 
 /// A warning if an existing network differs from its definition. `remedy` says how to recreate it.
 pub(crate) fn network_drift_warning(asked: &CreateRequest, present: &Network, remedy: &str) -> Option<String> {
-    // A network is given these where its file does not name them.
+    // A network gets these options automatically if its definition omits them.
     let is_given = |name: &str, is_asked: bool| !is_asked && [BRIDGE_OPTION, VXLAN_OPTION].contains(&name);
     let settings = [
         ("driver", asked.driver != present.driver),

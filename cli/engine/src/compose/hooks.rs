@@ -47,7 +47,7 @@ fn to_exec_options(hook: &Hook) -> ExecOptions {
 }
 
 impl Engine {
-    /// Runs those of a container.
+    /// Runs hooks in a container.
     ///
     /// # Errors
     /// One cannot be run, or fails.

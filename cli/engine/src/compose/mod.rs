@@ -83,7 +83,7 @@ pub struct Member {
     pub service: String,
     /// Its number among those of the service.
     pub number: u64,
-    /// It was made by `run`.
+    /// Whether it was created by `compose run`.
     pub is_one_off: bool,
     /// The container.
     pub container: Summary,

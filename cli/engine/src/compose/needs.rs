@@ -49,7 +49,7 @@ impl Engine {
         Ok(warnings)
     }
 
-    /// Makes the networks and volumes that these services use, where they are not there.
+    /// Creates the missing networks and volumes that these services use.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`] for a missing external resource, [`ErrorKind::BadArgument`] for an invalid one.

@@ -22,9 +22,9 @@ use crate::error::Result;
 
 /// Unsupported keys, with the reason or an alternative.
 const UNSUPPORTED_KEYS: &[(&str, &str)] = &[
-    ("credential_spec", "it is for containers of Windows"),
+    ("credential_spec", "not supported: it applies only to Windows containers"),
     ("pre_start", "define it as a separate service and make this one depend on it"),
-    ("provider", "nothing but containers can be a service"),
+    ("provider", "not supported: a service must run containers; set `image` or `build` instead"),
     ("use_api_socket", "mount the socket of `skep api` as a volume"),
 ];
 
@@ -50,7 +50,7 @@ const SWARM_ONLY_SECRET_KEYS: &[(&str, &str)] = &[
     ("template_driver", "the content is not expanded as a template"),
 ];
 
-/// The containers that there are, by their services.
+/// Existing containers, by service.
 pub(super) type ContainersByService = BTreeMap<String, Vec<ContainerRef>>;
 
 /// A container to which others may refer.
@@ -116,7 +116,7 @@ fn warn_ignored_keys(project: &Project, key: &str, service: &Service, warnings: 
     for (field, is_said) in [("cpu_count", service.cpu_count.is_some()), ("cpu_percent", service.cpu_percent.is_some())]
     {
         if is_said {
-            warnings.push(project.warning(&["services", key, field], "it is for containers of Windows"));
+            warnings.push(project.warning(&["services", key, field], "ignored: it applies only to Windows containers"));
         }
     }
     let mut binds = service.volumes.iter().filter_map(|volume| volume.bind.as_ref());
@@ -136,8 +136,11 @@ fn warn_ignored_keys(project: &Project, key: &str, service: &Service, warnings: 
                 }
             }
             if blob.file.is_some() && (file.uid.is_some() || file.gid.is_some() || file.mode.is_some()) {
-                let words =
-                    format!("uid, gid and mode of {} are left out: it is as its file on this machine", file.source);
+                let words = format!(
+                    "uid, gid and mode of {} are ignored: the host file is bind-mounted with its own owner \
+                         and mode",
+                    file.source
+                );
                 warnings.push(project.warning(&["services", key, section], words));
             }
         }
@@ -158,7 +161,7 @@ pub(super) fn to_create_container(
     let name = match (which, &service.container_name) {
         (ContainerInstance::Number(1), Some(name)) => Some(name.clone()),
         (ContainerInstance::Number(_), Some(_)) => {
-            let words = "only one container can have the name: leave it out to have several";
+            let words = "only one container can have the name: remove container_name to run several replicas";
             return Err(invalid_project(project.key_error(&["services", key, "container_name"], words)));
         }
         (ContainerInstance::Number(number), None) => Some(format!("{}-{key}-{number}", project.name)),
@@ -167,7 +170,7 @@ pub(super) fn to_create_container(
     let linker = ServiceResolver { project, key, present };
     let (network_mode, endpoints) = networks(&linker, &service, which)?;
     let ports = match which {
-        // Those of a service are taken already.
+        // The service's own containers already hold its ports.
         ContainerInstance::OneOff { has_ports: false } => &[][..],
         _ => &service.ports[..],
     };
@@ -395,7 +398,7 @@ fn mounts(project: &Project, service: &Service) -> (Vec<String>, Vec<Mount>) {
             }
             None => {
                 let mut mount = to_mount(project, asked, (PROJECT, project.name.as_str()));
-                // A volume with a name is there before its containers.
+                // A named volume is created before its containers.
                 if let Some(options) = mount.volume_options.as_mut().filter(|_| asked.source.is_some()) {
                     (options.labels, options.driver_config) = (None, None);
                 }
@@ -422,7 +425,7 @@ fn mounts(project: &Project, service: &Service) -> (Vec<String>, Vec<Mount>) {
     (binds, mounts)
 }
 
-/// Where a secret or a config is found.
+/// The path of a secret or config inside the container.
 pub(super) fn file_mount_target(file: &skep_compose::model::FileMount, directory: &str) -> String {
     match file.target.as_deref() {
         Some(target) if target.starts_with('/') => target.to_owned(),

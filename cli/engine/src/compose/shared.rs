@@ -14,7 +14,7 @@ use crate::docker::network::{CreateRequest, Ipam, IpamConfig};
 use crate::error::{Error, Result};
 use crate::mount::Kind;
 
-/// Permissions of a secret's or a config's file where nothing is said.
+/// The default mode of a secret's or config's file.
 pub(crate) const DEFAULT_FILE_MODE: u32 = 0o444;
 
 /// Rejects, or warns about, keys that are supported neither on a single host nor in a swarm.
@@ -29,12 +29,16 @@ pub(crate) fn validate_common_keys(
 ) -> Result<()> {
     for mount in &service.volumes {
         if mount.r#type.parse::<Kind>().is_err() {
-            let words = format!("no mount is of type {:?}: it is bind, volume, tmpfs or image", mount.r#type);
+            let words = format!("unsupported mount type {:?}: use bind, volume, tmpfs or image", mount.r#type);
             return Err(invalid_project(project.key_error(&["services", key, "volumes"], words)));
         }
         let is_named = mount.source.as_ref().is_some_and(|source| project.volumes.contains_key(source));
         if is_named && mount.volume.as_ref().is_some_and(|volume| !volume.labels.is_empty()) {
-            let words = format!("the labels of {} are left out: it has those below `volumes`", mount.target);
+            let words = format!(
+                "the labels of {} are ignored: a named volume takes its labels from the top-level \
+                         `volumes` section",
+                mount.target
+            );
             warnings.push(project.warning(&["services", key, "volumes"], words));
         }
     }
@@ -75,7 +79,7 @@ fn overridden_key_warnings(project: &Project, key: &str, service: &Service) -> V
     ];
     let warning = |(field, other, _): (&str, &str, bool)| {
         let path: Vec<&str> = ["services", key].into_iter().chain(field.split('.')).collect();
-        project.warning(&path, format!("it is left out: {other} says otherwise"))
+        project.warning(&path, format!("ignored: {other} has a different value and takes precedence"))
     };
     pairs.into_iter().filter(|(_, _, differs)| *differs).map(warning).collect()
 }
@@ -122,7 +126,7 @@ pub(crate) fn devices(service: &Service) -> Vec<DeviceMapping> {
     service.devices.iter().map(device).collect()
 }
 
-/// The devices that are asked for by what they can do, in both places where a file may say so.
+/// The devices requested by capability, from both `gpus` and the `deploy` reservations.
 pub(crate) fn device_requests(service: &Service) -> Vec<DeviceRequest> {
     let reserved = service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.as_ref());
     let reserved = reserved.into_iter().flat_map(|reserved| reserved.devices.clone());

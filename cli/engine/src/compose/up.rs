@@ -34,7 +34,7 @@ use crate::streams::WaitCondition;
 /// Removal options for a container that may be replaced.
 const REMOVE_KEEPING_VOLUMES: RemoveContainer = RemoveContainer { force: true, volumes: false };
 
-/// How often it is looked how a container is.
+/// How often a container's state is polled.
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Which containers are recreated.
@@ -362,7 +362,7 @@ impl Engine {
         self.remove_member(project, old, REMOVE_KEEPING_VOLUMES, news).await
     }
 
-    /// Gives a container its name back, and has it run if it did.
+    /// Restores a container's name, and starts it again if it was running.
     async fn restore_replaced_member(&self, member: &Member) -> Result<()> {
         let (engine, id, name) = (self.clone(), member.container.id.clone(), member.name().to_owned());
         let was_running = member.is_running();
@@ -391,7 +391,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Starts containers, those first on which others depend; those of one service at once.
+    /// Starts containers in dependency order, those of one service concurrently.
     ///
     /// # Errors
     /// A container does not start, or a `post_start` hook fails.

@@ -11,7 +11,7 @@ use crate::docker::reject_unknown_fields;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
-/// What is left to do for a container that joins a network of the swarm.
+/// A connection to a swarm network that still needs an address lease.
 pub struct PendingConnection {
     runtime: Runtime,
     container: ContainerConfig,

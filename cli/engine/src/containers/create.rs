@@ -17,7 +17,7 @@ use crate::images::PlatformChoice;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CreateContainer {
-    /// Its name; none: one is made up.
+    /// Its name; generated if `None`.
     pub name: Option<String>,
     /// The platform that its image has to be for, `OS[/ARCHITECTURE[/VARIANT]]`; none: this machine's.
     pub platform: Option<String>,

@@ -8,7 +8,7 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 
 impl Engine {
-    /// Reads what is to be run in a container, and refuses what cannot be. Returns the container's id, too.
+    /// Validates an exec request and converts it to runtime options. Also returns the container's ID.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`],

@@ -65,7 +65,7 @@ impl Engine {
                 Err(skep_runtime::Error::System { call: "copy", source: io::ErrorKind::Interrupted.into() })
             });
             match passed {
-                // The other side gave up first, and says why.
+                // On a broken pipe the extracting thread failed first, and its error is the one to report.
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
                     Err(Error::bad_argument(format!("cannot read the archive: {error}")))
                 }

@@ -106,7 +106,7 @@ fn graph_driver(files: &ContainerFiles) -> Map<String, Value> {
     Map::from_iter([("Name".to_owned(), "overlay2".into()), ("Data".to_owned(), data.into())])
 }
 
-/// A mount; where a volume is on this machine, `volumes` tells.
+/// Converts a mount; `volumes` supplies the host path of a volume.
 pub(super) fn mount_point(point: &MountPoint, volumes: &Volumes) -> docker::MountPoint {
     let mut mount = docker::MountPoint {
         kind: "tmpfs".to_owned(),

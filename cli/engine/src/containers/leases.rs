@@ -203,7 +203,7 @@ impl Engine {
     }
 }
 
-/// By what a container is found besides its name, as it is on this machine's networks.
+/// The DNS names of a container other than its name, as on local networks.
 fn aliases(id: &str, name: &str, hostname: Option<&str>, endpoint: &EndpointConfig) -> Vec<String> {
     let all = endpoint.aliases.iter().map(String::as_str).chain(hostname).chain([short_id(id)]);
     let others: BTreeSet<&str> = all.filter(|alias| *alias != name).collect();
@@ -285,7 +285,7 @@ pub(super) fn container_leases(record: &ContainerRecord) -> Vec<Lease> {
     endpoint_leases(record, &record.config.endpoints)
 }
 
-/// Those that it has by some of its endpoints.
+/// The leases that a container holds for these endpoints.
 pub(crate) fn endpoint_leases(record: &ContainerRecord, endpoints: &[EndpointConfig]) -> Vec<Lease> {
     if record.is_task() {
         return Vec::new();

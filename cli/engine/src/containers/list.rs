@@ -41,7 +41,7 @@ const FILTERS: [&str; 15] = [
 const STATES: [&str; 7] = ["created", "restarting", "running", "removing", "paused", "exited", "dead"];
 const HEALTH: [&str; 4] = ["starting", "healthy", "unhealthy", "none"];
 
-/// Which containers are asked for.
+/// Selects the containers to list.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ListContainers {

@@ -8,7 +8,7 @@ use skep_cluster::api;
 use skep_cluster::api::{ExternalCaProtocol, NodeAuthority, RootCa};
 use skep_cluster::ca::name_and_key;
 
-/// As docker tells them.
+/// Converts an external CA to Docker's form.
 pub(crate) fn to_docker_external_ca(authority: &api::ExternalCa) -> ExternalCa {
     ExternalCa {
         protocol: match authority.protocol() {

@@ -52,7 +52,7 @@ pub(crate) fn parse_advertised(given: &[GenericResource]) -> Result<Resources> {
             let ResourceUnits { names } = resources.named.entry(kind.clone()).or_default();
             if name.is_empty() || names.contains(&name) {
                 return Err(Error::bad_argument(format!(
-                    "invalid generic resource {kind}={name}: each has a name of its own"
+                    "invalid generic resource {kind}={name}: each unit needs a unique, non-empty name"
                 )));
             }
             names.push(name);
@@ -61,7 +61,7 @@ pub(crate) fn parse_advertised(given: &[GenericResource]) -> Result<Resources> {
             let (kind, count) = (parse_kind(kind.as_deref())?, value.unwrap_or_default());
             if count < 1 || resources.generic.insert(kind.clone(), count).is_some() {
                 return Err(Error::bad_argument(format!(
-                    "invalid generic resource {kind}={count}: it has to be one number, and at least 1"
+                    "invalid generic resource {kind}={count}: the count must be given only once, and be at least 1"
                 )));
             }
         }
@@ -111,7 +111,7 @@ mod tests {
     #[test]
     fn what_makes_no_sense_is_refused() {
         for (given, words) in [
-            (vec![named("GPU", "a"), named("GPU", "a")], "a name of its own"),
+            (vec![named("GPU", "a"), named("GPU", "a")], "a unique, non-empty name"),
             (vec![named("GPU", "a"), counted("GPU", 1)], "mixed"),
             (vec![counted("SSD", 0)], "at least 1"),
             (vec![counted("a b", 1)], "its kind may have"),

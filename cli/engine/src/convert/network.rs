@@ -10,10 +10,10 @@ use crate::docker::Named;
 use crate::docker::network::{ConfigReference, Ipam, IpamConfig, Network, NetworkContainer, Peer};
 use crate::time::{rfc3339, timestamp};
 
-/// The key under which docker tells a bridge's name.
+/// The option under which Docker reports a bridge's name.
 pub(crate) const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 
-/// The key under which docker tells an overlay's VXLAN id.
+/// The option under which Docker reports an overlay's VXLAN ID.
 pub(crate) const VXLAN_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
 /// When this machine's network was made.

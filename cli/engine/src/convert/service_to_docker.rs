@@ -59,7 +59,7 @@ fn format_time(nanoseconds: i64) -> String {
     rfc3339(timestamp(nanoseconds))
 }
 
-/// A service; with the counts of its tasks where they were asked for.
+/// Converts a service, with its task counts if requested.
 pub(crate) fn to_docker_service(service: &Service, counts: Option<ServiceCounts>) -> docker::Service {
     let meta = service.meta.unwrap_or_default();
     let status = service.update_status.as_ref().filter(|status| status.state() != UpdateState::Unknown);
@@ -103,7 +103,7 @@ pub(crate) fn to_docker_service(service: &Service, counts: Option<ServiceCounts>
     }
 }
 
-/// A run of a job that the clock starts.
+/// Converts one run of a scheduled job.
 pub(crate) fn to_docker_job_run(run: &JobRun) -> docker::JobRun {
     docker::JobRun {
         iteration: run.iteration,
@@ -114,7 +114,7 @@ pub(crate) fn to_docker_job_run(run: &JobRun) -> docker::JobRun {
     }
 }
 
-/// What is asked of a service.
+/// Converts a service specification.
 pub(crate) fn to_docker_spec(spec: Option<&ServiceSpec>) -> docker::ServiceSpec {
     let spec = spec.cloned().unwrap_or_default();
     let annotations = spec.annotations.unwrap_or_default();

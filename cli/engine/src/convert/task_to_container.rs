@@ -30,7 +30,7 @@ pub(crate) fn name(task: &Task) -> String {
     }
 }
 
-/// The container of a task; `assigned` tells what this node knows of a network.
+/// Builds a task's container configuration; `assigned` looks up a network assigned to this node.
 pub(crate) fn container_config(
     task: &Task,
     hostname: &str,
@@ -91,7 +91,7 @@ pub(crate) fn container_config(
     Ok(config)
 }
 
-/// Those of a task's container.
+/// The labels of a task's container.
 pub(crate) fn labels(task: &Task) -> BTreeMap<String, String> {
     let name = name(task);
     let own = [

@@ -14,7 +14,7 @@ const TYPES: [&str; 11] =
 /// Actions that have a suffix after a colon. Without the suffix, a filter matches any.
 const OPEN_ENDED: [&str; 3] = ["health_status", "exec_create", "exec_start"];
 
-/// Refuses what cannot be read.
+/// Rejects invalid filters.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
@@ -25,7 +25,7 @@ pub(super) fn validate_filters(filters: &Filters) -> Result<()> {
     filters.check("scope", &["local", "swarm"])
 }
 
-/// Whether an event is asked for.
+/// Whether an event matches the filters.
 pub(super) fn matches_filters(filters: &Filters, event: &Message) -> bool {
     let (id, attributes) = (&event.actor.id, &event.actor.attributes);
     let named = |key: &str| attributes.get(key).map_or("", String::as_str);

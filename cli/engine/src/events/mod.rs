@@ -25,7 +25,7 @@ use crate::time::rfc3339;
 /// How long to wait for the managers' past events before continuing without them.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Which events are asked for.
+/// Selects the events to read.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReadEvents {
@@ -39,7 +39,7 @@ pub struct ReadEvents {
 }
 
 impl ReadEvents {
-    /// Refuses what cannot be read.
+    /// Validates the time range and filters.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
@@ -187,7 +187,7 @@ impl Swarm {
 }
 
 impl ReadEvents {
-    /// What the managers are asked for.
+    /// Builds the request to the managers.
     fn to_watch_request(&self, scope: EventScope, names: &[String]) -> WatchEventsRequest {
         let since = self.since.or(self.until.map(|_| Timestamp::UNIX_EPOCH));
         WatchEventsRequest {
@@ -198,7 +198,7 @@ impl ReadEvents {
         }
     }
 
-    /// What comes up to the moment at which all is to end.
+    /// Ends the stream at the `until` time.
     fn take_until_deadline<T>(&self, coming: impl Stream<Item = T> + Send + 'static) -> BoxStream<'static, T>
     where
         T: Send + 'static,
@@ -208,7 +208,7 @@ impl ReadEvents {
         coming.take_until(tokio::time::sleep(left)).boxed()
     }
 
-    /// Those events that are asked for.
+    /// Keeps the events that match the request.
     fn filter_events(self, all: impl Stream<Item = Result<EventItem>> + Send + 'static) -> Events {
         let until_ns = self.until.map(|until| i64::try_from(until.as_nanosecond().max(0)).unwrap_or(i64::MAX));
         let wants = move |news: &EventItem| match news {

@@ -124,8 +124,8 @@ impl TaskController {
         Ok(())
     }
 
-    /// The task's networks are assigned with it: they are here in a moment, or it is known why they cannot be made, or
-    /// [`task_to_container::container_config`] says which is not here.
+    /// Waits for the task's networks, which are assigned with it. They appear shortly, or their failure is known, or
+    /// [`task_to_container::container_config`] reports the missing one.
     async fn wait_for_networks(&self) -> Result<(), ExecutorError> {
         let deadline = tokio::time::Instant::now() + NETWORK_READY_TIMEOUT;
         let wanted = || {
@@ -163,7 +163,9 @@ impl Controller for TaskController {
         let create = move || {
             let removed = removed.lock().unwrap_or_else(PoisonError::into_inner);
             if *removed {
-                return Err(ExecutorError::Temporary("the task is no longer wanted here".to_owned()));
+                return Err(ExecutorError::Temporary(
+                    "cannot create the container: the task was removed from this node".to_owned(),
+                ));
             }
             machine.run_unless_left(|| {
                 let config = task_to_container::container_config(&task, &hostname(), |network| {
@@ -205,7 +207,9 @@ impl Controller for TaskController {
         let contents = TemplateContext::new(&self.task, &hostname()).render_blobs(&self.task, blobs);
         let contents = contents.into_iter().collect::<Result<Vec<_>, _>>()?;
         let start = self.container_closure(move |machine, id| {
-            let id = id.ok_or_else(|| ExecutorError::Fatal("the task's container is gone".to_owned()))?;
+            let id = id.ok_or_else(|| {
+                ExecutorError::Fatal("cannot start the task: its container no longer exists".to_owned())
+            })?;
             let (_, state) = machine.runtime.record(&id).map_err(from_runtime_error)?;
             if state.status.is_active() || state.started_at.is_some() {
                 return Ok(());

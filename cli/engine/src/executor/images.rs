@@ -29,7 +29,7 @@ const BLOB_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a waiting peer is told that the pull is progressing.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The images of this machine, as nodes exchange them. Clones are the same.
+/// This host's images, as shared between nodes. Clones share state.
 #[derive(Clone)]
 pub(super) struct ImageSharing(Arc<Shared>);
 
@@ -82,7 +82,7 @@ impl ImageSharing {
         Self(Arc::new(Shared { images, listed, coming, peers }))
     }
 
-    /// From now on these are asked.
+    /// Sets the peers to pull from.
     pub(super) fn set_peers(&self, peers: Arc<dyn ImagePeers>) {
         *self.0.peers.write().unwrap_or_else(PoisonError::into_inner) = Some(peers);
     }

@@ -26,7 +26,7 @@ const MAX_REPORTED_PORTS: usize = 200;
 pub(super) fn reserve_mesh_ports(machine: &ExecutorState, intent: &mut NodeIntent) -> BTreeSet<Port> {
     let before = {
         let mut known = machine.networks();
-        // A port that is left to a program is asked for each time: it may have ended.
+        // A port left to a local process is retried each time, since the process may have exited.
         known.settled.replace(intent.clone()).filter(|_| known.listened.is_empty())
     };
     let taken = reserve_changed_ports(&mut machine.ports(), intent, before.as_ref());

@@ -71,7 +71,7 @@ const MAX_CONCURRENT_OBSERVES: usize = 4;
 /// How many failures of networks that are no longer assigned are remembered.
 const MAX_REMEMBERED_FAILURES: usize = 32;
 
-/// One machine.
+/// The executor for this host.
 pub(crate) struct NodeExecutor {
     machine: Arc<ExecutorState>,
     upgrader: Option<Arc<dyn Upgrader>>,
@@ -134,7 +134,7 @@ struct Networks {
     listened: BTreeSet<listeners::Port>,
     /// Those that are left to single containers.
     displaced: BTreeSet<listeners::Port>,
-    /// The ports of single containers, as the managers were told last.
+    /// The ports of standalone containers, as last reported to the managers.
     of_singles: BTreeSet<listeners::Port>,
     /// When the containers' namespaces were last checked.
     looked: Option<Instant>,
@@ -344,7 +344,9 @@ async fn blocking<T: Send + 'static>(
     let span = tracing::Span::current();
     match crate::spawn_blocking(move || span.in_scope(work)).await {
         Ok(result) => result,
-        Err(_) => Err(ExecutorError::Temporary("the work on this machine was interrupted".to_owned())),
+        Err(_) => {
+            Err(ExecutorError::Temporary("a background operation on this node panicked or was cancelled".to_owned()))
+        }
     }
 }
 
@@ -357,7 +359,8 @@ async fn run_on_own_thread<T: Send + 'static>(
     let (done, outcome) = tokio::sync::oneshot::channel();
     let begun = std::thread::Builder::new().name("waiting".to_owned()).spawn(move || done.send(span.in_scope(work)));
     begun.map_err(|error| ExecutorError::Temporary(format!("cannot start a thread: {error}")))?;
-    let interrupted = |_| ExecutorError::Temporary("the work on this machine was interrupted".to_owned());
+    let interrupted =
+        |_| ExecutorError::Temporary("a background operation on this node panicked or was cancelled".to_owned());
     outcome.await.map_err(interrupted)?
 }
 
@@ -368,7 +371,7 @@ impl Executor for NodeExecutor {
         let data_path = data_path_addr.parse().unwrap_or(Ipv4Addr::UNSPECIFIED);
         blocking(move || {
             let cpus = i64::try_from(processor_count()).unwrap_or(i64::MAX);
-            // Where it cannot be read, the managers go by what they were told before.
+            // If it cannot be read, the managers keep the previous description.
             let mut told = AdvertisedState::load(&machine.runtime.roots().root).map_err(from_engine_error)?;
             told.apply_changes(&machine.advertised).map_err(from_engine_error)?;
             let around = machine.runtime.net().underlay_info(data_path).map_err(from_net_error)?;
@@ -490,7 +493,7 @@ impl Executor for NodeExecutor {
             let mut left = machine.left.write().unwrap_or_else(PoisonError::into_inner);
             *left = true;
             machine.runtime.net().drain_local_tasks();
-            // One that cannot be removed keeps neither the others nor the networks.
+            // A container that cannot be removed does not block the removal of the others or of the networks.
             let containers = machine.runtime.labelled(TASK_LABEL).map_err(from_runtime_error)?;
             let mut removed = Vec::with_capacity(containers.len());
             parallel::each(

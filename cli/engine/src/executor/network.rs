@@ -54,7 +54,12 @@ pub(super) fn configure(machine: &ExecutorState, network: &NodeNetwork) -> Resul
         }
         let reason = chain_of(&failure.error);
         let name = failure.network.as_ref().map_or("", NetworkId::as_str);
-        tracing::error!(network.id = name, error = reason, "a part of the data plane could not be made");
+        tracing::error!(
+            network.id = name,
+            error = reason,
+            "part of this node's swarm networking could not be made; \
+                         the affected tasks may be unreachable"
+        );
         match failure.network {
             Some(id) if !failure.error.is_retryable() => _ = refused.insert(id.as_str().into(), reason),
             Some(id) => {
@@ -110,12 +115,12 @@ fn incomplete_networks(
 ) -> HashMap<model::NetworkId, String> {
     let reasons: HashMap<_, _> = left_out.iter().map(|(id, error)| (id.as_str().into(), chain_of(error))).collect();
     for (id, reason) in reasons.iter().filter(|(id, reason)| known.get::<model::NetworkId>(id) != Some(reason)) {
-        tracing::error!(network.id = %id, error = reason, "left out of a network");
+        tracing::error!(network.id = %id, error = reason, "cannot set up a service or endpoint on this network; it is skipped");
     }
     reasons
 }
 
-/// What is in the way of the swarm's networks on this machine.
+/// Reports the port conflicts and network failures on this host.
 pub(super) fn report(machine: &ExecutorState) -> NetworkReport {
     let listened = listeners::ports_to_report(machine);
     let failures = machine.networks().lacked.iter().map(|(id, reason)| (id.to_string(), reason.clone())).collect();
@@ -142,7 +147,7 @@ pub(super) fn reconcile_node_local_networks(
         let driver = [NetworkDriver::Macvlan, NetworkDriver::Ipvlan, NetworkDriver::Bridge]
             .into_iter()
             .find(|driver| driver.name() == network.driver)
-            .ok_or_else(|| format!("this node knows no driver {}", network.driver))?;
+            .ok_or_else(|| format!("network driver {} is not supported on this node", network.driver))?;
         let spec = NetworkSpec {
             name: network.name.clone(),
             driver,
@@ -203,7 +208,7 @@ fn build_intent(
         match overlay(assigned, tables.keeps_source) {
             Ok(overlay) => intent.networks.push(overlay),
             Err(error) => {
-                tracing::error!(network.id = %assigned.id, network.name = assigned.name, %error, "network left out");
+                tracing::error!(network.id = %assigned.id, network.name = assigned.name, %error, "skipping a network: its assignment from the managers is invalid");
                 refused.insert(assigned.id.clone(), error.to_string());
             }
         }
@@ -233,7 +238,9 @@ impl EndpointCache {
             }
             match new.filter(|new| !is_own(new)).map(|new| (overlay_endpoint(new), &new.address)) {
                 Some((Ok(new), _)) => read.insert(new),
-                Some((Err(error), address)) => tracing::error!(address, %error, "endpoint left out"),
+                Some((Err(error), address)) => {
+                    tracing::error!(address, %error, "skipping an endpoint: its assignment from the managers is invalid")
+                }
                 None => {}
             }
         }
@@ -249,7 +256,9 @@ impl EndpointCache {
             }
             match new.map(|new| (overlay_service(new), &new.service_id)) {
                 Some((Ok(new), _)) => _ = read.insert(new),
-                Some((Err(error), id)) => tracing::error!(service.id = %id, %error, "service left out"),
+                Some((Err(error), id)) => {
+                    tracing::error!(service.id = %id, %error, "skipping a service: its assignment from the managers is invalid")
+                }
                 None => {}
             }
         }

@@ -225,5 +225,5 @@ async fn no_container_appears_after_its_task_was_removed() {
     let controller = world.executor.controller(&task);
     controller.remove().await.unwrap();
     let refused = controller.prepare("").await.unwrap_err();
-    assert!(matches!(&refused, ExecutorError::Temporary(why) if why.contains("no longer wanted")), "{refused}");
+    assert!(matches!(&refused, ExecutorError::Temporary(why) if why.contains("removed from this node")), "{refused}");
 }

@@ -114,7 +114,7 @@ impl PullMetrics {
     }
 }
 
-/// The images of this machine, as tasks ask for them.
+/// Pulls images for this host's tasks.
 pub(super) struct Pulls {
     runtime: Runtime,
     registries: Registries,
@@ -195,14 +195,14 @@ impl Pulls {
         match outcome {
             Ok(()) => Ok(()),
             Err(refusal) if self.is_local(image).await? => {
-                tracing::warn!(image, error = refusal.reason, "not pulled: using the image that is here");
+                tracing::warn!(image, error = refusal.reason, "cannot pull the image; using the local copy");
                 Ok(())
             }
             Err(refusal) => Err(refusal.into()),
         }
     }
 
-    /// How they went.
+    /// The pull metrics.
     pub(super) fn metrics(&self) -> PullMetrics {
         self.pulled.clone()
     }

@@ -166,7 +166,7 @@ impl Attended for SessionProcess {
     async fn signal(&self, number: i32) {
         let peer = self.0.clone();
         if let Err(error) = run_blocking(move || Ok(peer.signal(number)?)).await {
-            tracing::debug!(%error, number, "signal not passed on");
+            tracing::debug!(%error, number, "cannot forward the signal to the container process");
         }
     }
 }

@@ -57,10 +57,10 @@ pub struct ImportImage {
 }
 
 impl Engine {
-    /// Makes an image of a container's: with what it has changed, and what it runs. Returns its id.
+    /// Creates an image from a container's file changes and configuration. Returns its id.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`]; its files cannot be read, or not be kept.
+    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`]; its files cannot be read or stored.
     pub fn commit_container(&self, request: &CommitContainer) -> Result<String> {
         let runtime = self.runtime()?;
         reject_digest_reference(request.reference.as_ref())?;
@@ -107,7 +107,7 @@ impl Engine {
     /// Makes an image of an archive of files, plain or compressed. Returns its id.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`]; the archive cannot be read, or not be kept.
+    /// [`crate::ErrorKind::BadArgument`]; the archive cannot be read or stored.
     pub fn import_image(&self, request: &ImportImage, archive: &mut dyn Read) -> Result<String> {
         let runtime = self.runtime()?;
         reject_digest_reference(request.reference.as_ref())?;

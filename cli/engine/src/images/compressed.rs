@@ -12,7 +12,7 @@ use xz4rust::{XzDecoder, XzError};
 const DICTIONARY_BYTES_MAX: usize = 64 << 20;
 const BUFFER_BYTES: usize = 128 << 10;
 
-/// An archive without bzip2 or xz around it; any other as it is.
+/// Decompresses a bzip2 or xz archive; passes any other through.
 ///
 /// # Errors
 /// It cannot be read.
@@ -34,7 +34,7 @@ pub(super) fn without_bzip2_or_xz<'a>(archive: impl Read + 'a) -> io::Result<Box
     })
 }
 
-/// An archive without what may be around it, gzip included.
+/// Decompresses a bzip2, xz or gzip archive.
 ///
 /// # Errors
 /// It cannot be read.

@@ -15,7 +15,7 @@ use crate::filters::Filters;
 use crate::images::layer_usage::Layers;
 use crate::time::parse_time_arg;
 
-/// Which images are asked for.
+/// Selects the images to list.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ListImages {
@@ -78,7 +78,7 @@ impl Engine {
     }
 }
 
-/// The names that are asked for.
+/// Filters images by name.
 struct NameFilter {
     name: Option<String>,
     exact: Option<Reference>,

@@ -74,7 +74,7 @@ impl Engine {
     /// The tags that a repository has at its registry.
     ///
     /// # Errors
-    /// What the registry says.
+    /// The registry returns an error.
     pub async fn remote_tags(&self, repository: &Reference, options: &PullOptions) -> Result<Vec<Reference>> {
         let tags = skep_image::remote_tags(repository, options).await?;
         Ok(tags.iter().filter_map(|tag| repository.tagged(tag)).collect())
@@ -83,7 +83,7 @@ impl Engine {
     /// Resolves a reference at its registry without pulling it.
     ///
     /// # Errors
-    /// What the registry says.
+    /// The registry returns an error.
     pub async fn image_distribution(&self, reference: &Reference, options: &PullOptions) -> Result<Distribution> {
         let found = skep_image::resolve_digest(reference, options).await?;
         let descriptor = Descriptor {

@@ -46,7 +46,7 @@ struct DaemonResponse {
     _connection: (http1::SendRequest<Empty<Bytes>>, JoinSet<hyper::Result<()>>),
 }
 
-/// What docker says of a request that it refuses.
+/// The body of a Docker error response.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ErrorBody {
@@ -70,7 +70,7 @@ impl Docker {
     /// An object of the daemon's, or a list of them.
     ///
     /// # Errors
-    /// What docker says; the answer is not understood, too long or too late.
+    /// Docker returns an error; the response is invalid, too long or times out.
     pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         let body = with_timeout(async { self.send_get(path).await?.read_body().await }).await?;
         serde_json::from_slice(&body).map_err(|error| {

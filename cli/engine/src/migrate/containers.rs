@@ -149,8 +149,8 @@ fn name_anonymous_volumes(host: &mut HostConfig, mounts: &[MountPoint]) {
     }
 }
 
-/// Whether a mount is one of those that the container was asked for with: the others are volumes without a name, and those of
-/// other containers.
+/// Whether a mount was requested when the container was created. The others are anonymous volumes and volumes of other
+/// containers.
 fn is_explicit_mount(host: &HostConfig, mount: &MountPoint) -> bool {
     let binds = host.binds.iter().flatten().flatten().filter_map(|text| parse_bind(text).ok()).map(|spec| spec.target);
     let others = host.mounts.iter().flatten().map(|asked| asked.target.clone());

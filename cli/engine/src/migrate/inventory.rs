@@ -54,7 +54,7 @@ impl Image {
     }
 }
 
-/// What docker has.
+/// The objects of the Docker daemon.
 #[derive(Debug, Default)]
 pub(super) struct DockerInventory {
     /// The machine's name, which containers on its network have, too.
@@ -76,7 +76,7 @@ pub(super) struct DockerSwarmInventory {
     pub(super) nodes: Vec<Node>,
 }
 
-/// What is here.
+/// The objects of this node.
 #[derive(Debug, Default)]
 pub(super) struct LocalInventory {
     pub(super) images: Vec<Image>,

@@ -293,7 +293,7 @@ impl Item {
     }
 }
 
-/// What becomes of everything that `there` has.
+/// Plans the migration of every object in `there`.
 pub(super) fn plan(there: &DockerInventory, here: &LocalInventory, wishes: &MigrationOptions) -> Plan {
     let mut planner = Planner { there, here, wishes, items: Vec::new() };
     let is_wished = |part| wishes.only.is_empty() || wishes.only.contains(&part);

@@ -72,7 +72,7 @@ impl Swarm {
             let late = || Error::new(ErrorKind::Unavailable, "it did not answer in time");
             let findings = asked.unwrap_or_else(|_| Err(late())).unwrap_or_else(|error| {
                 vec![Finding::new(
-                    format!("it cannot be asked: {}", chain_of(&error)),
+                    format!("cannot diagnose this node: {}", chain_of(&error)),
                     "see `skep node ls`, and run `skep network doctor` on the node itself",
                 )]
             });

@@ -56,7 +56,8 @@ impl ListNetworks {
 }
 
 impl Engine {
-    /// The networks that are asked for. The swarm's are missing where it cannot be asked, and it is said why.
+    /// Lists the matching networks. If the swarm cannot be reached, its networks are omitted and the reason is
+    /// returned.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`] for a filter that cannot be read; this machine's networks cannot be read.

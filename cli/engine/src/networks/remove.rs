@@ -109,7 +109,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Removes the networks that nobody uses.
+    /// Removes unused networks.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read; this machine's networks cannot be read.

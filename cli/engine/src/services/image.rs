@@ -41,7 +41,7 @@ impl Swarm {
     /// warning; each node then resolves the tag itself.
     ///
     /// # Errors
-    /// The name is none, or the credentials cannot be read.
+    /// The image name is invalid, or the credentials cannot be read.
     pub(super) async fn pin_service_image(
         &self,
         task: &mut TaskSpec,
@@ -85,7 +85,7 @@ impl Swarm {
     /// Sends the caller's credentials along, and leaves the image as it is named. Returns a warning where they are refused.
     ///
     /// # Errors
-    /// The name is none, or the credentials cannot be read.
+    /// The image name is invalid, or the credentials cannot be read.
     pub(super) async fn send_credentials(
         &self,
         task: &mut TaskSpec,
@@ -96,8 +96,12 @@ impl Swarm {
         attach_credentials(container, &reference, registries).await?;
         let is_refused = self.try_credentials(container, &reference, registries).await;
         let name = reference.familiar_name();
-        Ok(is_refused
-            .then(|| format!("the registry does not give {name} for these credentials: `skep login` renews them\n")))
+        Ok(is_refused.then(|| {
+            format!(
+                "the registry denied access to {name} for these credentials: run `skep login` to renew \
+                         them\n"
+            )
+        }))
     }
 
     /// Finds out whether the registry refuses the credentials that are sent along, and notes that.

@@ -356,7 +356,7 @@ impl Swarm {
         }
     }
 
-    /// Says how many tasks a service is to have.
+    /// Sets a service's number of tasks.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] for a global service.
@@ -445,7 +445,7 @@ impl Swarm {
         self.wait_for_rebalance(service).await
     }
 
-    /// Says why moves that were asked for at that time have ended early, if they have.
+    /// Returns an error if the rebalance requested at that time was abandoned.
     async fn check_rebalance_outcome(&self, service: model::Service, requested_at_ns: i64) -> Result<()> {
         let name = &service.spec.annotations.name;
         let given_up = |why: String| Err(Error::conflict(format!("service {name}: no more tasks are moved, as {why}")));

@@ -194,7 +194,7 @@ impl Swarm {
 /// The observed state of a service, as model types.
 #[derive(Debug, Default)]
 struct ServiceSnapshot {
-    /// None before anything was told, and once it was removed.
+    /// `None` before the first message, and after the service is removed.
     service: Option<Service>,
     tasks: BTreeMap<TaskId, Task>,
     nodes: BTreeMap<NodeId, Node>,
@@ -203,7 +203,7 @@ struct ServiceSnapshot {
 impl ServiceSnapshot {
     /// Applies a watch message.
     fn apply(&mut self, message: WatchServiceResponse) {
-        // Managers of earlier releases tell everything each time.
+        // Managers of earlier releases send the full state each time.
         if !message.changes {
             *self = Self::default();
         }
@@ -244,7 +244,7 @@ struct ProgressStream {
     service: String,
     watched: BoxStream<'static, Result<WatchServiceResponse>>,
     newest: ServiceSnapshot,
-    /// Whether the managers have said anything.
+    /// Whether a message has been received.
     is_told: bool,
     tick: Interval,
     convergence: Convergence,
@@ -349,7 +349,7 @@ impl Convergence {
         Ok(false)
     }
 
-    /// What the updater says.
+    /// Reports the update's status; fails if it is paused.
     fn follow_update(&mut self, service: &Service, events: &mut VecDeque<Event>) -> Result<()> {
         let Some(status) = &service.update_status else { return Ok(()) };
         let paused = |what: &str| Err(Error::conflict(format!("service {what} paused: {}", status.message)));

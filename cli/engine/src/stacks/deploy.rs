@@ -154,7 +154,7 @@ impl Swarm {
             StepRequest::Removal(id) => {
                 tell(StepNotice::new("Removing", Kind::Service, &step.name));
                 return match self.remove_service(id).await {
-                    // Somebody else may have removed it meanwhile.
+                    // Another client may have removed it meanwhile.
                     Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
                     _ => Ok((None, Vec::new())),
                 };

@@ -265,10 +265,10 @@ fn is_job(spec: &ServiceSpec) -> bool {
     spec.mode.replicated_job.is_some() || spec.mode.global_job.is_some()
 }
 
-/// The steps.
+/// Computes the steps that deploy a stack.
 ///
 /// # Errors
-/// A service that cannot be.
+/// A service specification is invalid.
 pub(super) fn plan(stack: &str, mut wanted: DesiredStack, state: &State, prune: bool) -> Result<Plan> {
     wanted.services.iter_mut().for_each(|spec| state.resolve_references(spec));
     let names: BTreeSet<&str> = wanted.services.iter().filter_map(|spec| spec.name.as_deref()).collect();

@@ -38,7 +38,7 @@ const REJECTED_KEYS: &[(&str, &str)] = &[
 
 /// Keys that a service can do without.
 const IGNORED_KEYS: &[(&str, &str)] = &[
-    ("annotations", "tasks have none"),
+    ("annotations", "this key is ignored, since tasks do not support annotations; use labels"),
     ("attach", "it is for `skep compose up`: see `skep service logs`"),
     ("blkio_config", "there are no such limits for tasks"),
     ("cgroup", "tasks use the default cgroup namespace mode"),
@@ -54,7 +54,11 @@ const IGNORED_KEYS: &[(&str, &str)] = &[
     ("cpuset", "there are no such limits for tasks"),
     ("device_cgroup_rules", "use devices"),
     ("domainname", "use a hostname with a domain"),
-    ("expose", "services on a network reach all of each other's ports"),
+    (
+        "expose",
+        "this key is ignored and can be removed, since all ports are already reachable from services on the \
+                same network",
+    ),
     ("mac_address", "the swarm assigns the addresses of tasks"),
     ("oom_kill_disable", "the OOM killer cannot be disabled for tasks"),
     ("runtime", "tasks use the default runtime"),
@@ -150,7 +154,7 @@ fn check_deploy(project: &Project, key: &str, service: &Service, warnings: &mut 
         (
             &["restart"],
             service.restart.is_some() && deploy.restart_policy.is_some(),
-            "not in a swarm: deploy.restart_policy counts",
+            "not in a swarm: this key is ignored, since deploy.restart_policy overrides it",
         ),
     ] {
         warnings.extend(counts_not.then(|| project.warning(&[&["services", key], path].concat(), words)));
@@ -188,13 +192,17 @@ fn check_unsupported_keys(project: &Project, key: &str, service: &Service, warni
     for (other, _) in service.depends_on.iter().filter(|(_, dependency)| dependency.restart) {
         let path = ["services", key, "depends_on", other, "restart"];
         if project.place(&path).is_some() {
-            warnings.push(project.warning(&path, "not in a swarm: tasks go on while others are replaced"));
+            warnings.push(project.warning(
+                &path,
+                "not in a swarm: this key is ignored; tasks are not restarted when \
+                         a dependency is updated",
+            ));
         }
     }
     for (network, asked) in service.networks.iter().filter_map(|(name, asked)| Some((name, asked.as_ref()?))) {
         let orders = [("gw_priority", asked.gw_priority.is_some()), ("priority", asked.priority.is_some())];
         for (field, _) in orders.into_iter().filter(|(_, is_asked)| *is_asked) {
-            let words = "not in a swarm: tasks have their networks in the swarm's order";
+            let words = "not in a swarm: this key is ignored; the swarm decides the order of a task's networks";
             warnings.push(project.warning(&["services", key, "networks", network, field], words));
         }
     }
@@ -593,8 +601,8 @@ mod tests {
     #[test]
     fn what_another_key_overrules_is_named() {
         for (keys, expected) in [
-            ("scale: 2\ndeploy: {replicas: 3}", "services.web.deploy.replicas: it is left out: scale says"),
-            ("mem_limit: 1g\ndeploy: {resources: {limits: {memory: 2g}}}", "services.web.mem_limit: it is left out"),
+            ("scale: 2\ndeploy: {replicas: 3}", "services.web.deploy.replicas: ignored: scale has"),
+            ("mem_limit: 1g\ndeploy: {resources: {limits: {memory: 2g}}}", "services.web.mem_limit: ignored"),
             ("tmpfs: \"/tmp:nosuid,exec\"", "services.web.tmpfs: /tmp is not mounted"),
             ("deploy: {mode: global, replicas: 3}", "services.web.deploy.replicas: it is left out: each node"),
             ("restart: always\ndeploy: {restart_policy: {condition: none}}", "services.web.restart: not in a swarm"),

@@ -83,7 +83,7 @@ impl ProgressReporter {
         self.lock_queue().heading = Some(heading);
     }
 
-    /// Tells a line.
+    /// Queues a progress line.
     pub fn report(&self, line: Line) {
         let mut waiting = self.lock_queue();
         let heading = waiting.heading.take();

@@ -26,7 +26,7 @@ pub(super) async fn rotate_periodically(log: PathBuf) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let log = log.clone();
         if let Err(error) = run_blocking(move || rotate(&log, BYTES_MAX).map_err(Error::file("rotate", &log))).await {
-            tracing::warn!(error = chain_of(&error), "earlier lines of the log may be lost");
+            tracing::warn!(error = chain_of(&error), "cannot rotate the agent's log; earlier lines may be lost");
         }
     }
 }
@@ -38,7 +38,7 @@ fn rotate(log: &Path, bytes_max: u64) -> io::Result<()> {
     };
     #[expect(
         clippy::disallowed_methods,
-        reason = "nothing is written: no line is to come between the copy and the cut"
+        reason = "stderr is only locked, so that no line is logged between the copy and the truncation"
     )]
     let _silence = io::stderr().lock();
     let mut file = File::options().read(true).write(true).open(log)?;

@@ -51,7 +51,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 pub enum MetricsAddress {
     /// The path of a socket, which root may use.
     Unix(PathBuf),
-    /// An address of this machine, and a port. Everybody who reaches it may read them.
+    /// An address and port of this host. Any client that can reach it may read the metrics.
     Tcp(SocketAddr),
 }
 
@@ -161,7 +161,7 @@ impl Metrics {
                 None => (StatusCode::OK, TEXT, "ready\n".to_owned()),
                 Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
             },
-            _ => (StatusCode::NOT_FOUND, TEXT, "there are /metrics and /health\n".to_owned()),
+            _ => (StatusCode::NOT_FOUND, TEXT, "not found: only /metrics and /health are served\n".to_owned()),
         };
         let mut response = Response::new(Full::from(text));
         *response.status_mut() = status;

@@ -141,7 +141,7 @@ impl Swarm {
     /// Changes the swarm's specification; returns the unlock key if there is one only now.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::OutOfSequence`] if somebody else changed it meanwhile.
+    /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::OutOfSequence`] if another client changed it meanwhile.
     pub async fn change(&self, change: SwarmChange) -> Result<Option<String>> {
         let cluster = self.cluster().await?;
         let mut spec = cluster.spec.clone().unwrap_or_default();

@@ -125,7 +125,7 @@ impl Engine {
         let agent = Agent::connect_or_spawn(self, program).await?;
         let mut managers = agent.client.quorum(QuorumRequest {}).await?.managers.into_iter().map(Manager::from);
         let own = managers.next();
-        let own = own.ok_or_else(|| Error::new(ErrorKind::Internal, "the agent did not say who the managers are"))?;
+        let own = own.ok_or_else(|| Error::new(ErrorKind::Internal, "the agent returned an empty list of managers"))?;
         Ok(Quorum { own, others: managers.collect() })
     }
 }

@@ -70,9 +70,9 @@ impl Engine {
     /// Starts first, after a reboot, the containers that are to run always.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::Forbidden`] for callers who are not root, [`crate::ErrorKind::Conflict`] where another agent
-    /// runs, or somebody else has the address for metrics; this machine's containers cannot be read or watched, or the
-    /// node's files not be used.
+    /// [`crate::ErrorKind::Forbidden`] for non-root callers, [`crate::ErrorKind::Conflict`] if another agent runs or
+    /// the metrics address is in use; this host's containers cannot be read or watched, or the node's files cannot be
+    /// used.
     pub async fn serve_swarm(&self, serving: AgentOptions) -> Result<()> {
         self.serve(serving, None).await
     }
@@ -98,7 +98,7 @@ impl Engine {
         let (runtime, executor) = run_blocking(move || {
             let runtime = engine.runtime()?;
             for (container, error) in runtime.recover()? {
-                tracing::warn!(container, %error, "not started again after the reboot");
+                tracing::warn!(container, %error, "cannot restart the container after the reboot");
             }
             let executor =
                 NodeExecutor::new(runtime.clone(), serving.registries, serving.advertised).map_err(Error::Watch)?;
@@ -144,7 +144,7 @@ async fn start_waiting_containers(runtime: Runtime) {
         match run_blocking(move || Ok(runtime.recover_waiting()?)).await {
             Ok(0) => return,
             Ok(_) => {}
-            Err(error) => tracing::warn!(%error, "containers wait for networks of the swarm"),
+            Err(error) => tracing::warn!(%error, "cannot start the containers that wait for swarm networks; retrying"),
         }
         tokio::time::sleep(NETWORK_POLL_INTERVAL).await;
     }

@@ -92,8 +92,8 @@ impl Engine {
         let asked = async { self.swarm().await?.inspect().await };
         match tokio::time::timeout(INFO_SETTINGS_TIMEOUT, asked).await {
             Ok(Ok(swarm)) => info.cluster = Some(swarm.into()),
-            Ok(Err(error)) => tracing::debug!(%error, "the swarm's settings are left out"),
-            Err(_) => tracing::debug!("the swarm's settings are left out: no manager leads"),
+            Ok(Err(error)) => tracing::debug!(%error, "cannot read the swarm's settings; they are omitted from info"),
+            Err(_) => tracing::debug!("timed out waiting for a leader; the swarm's settings are omitted from info"),
         }
     }
 }

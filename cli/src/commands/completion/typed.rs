@@ -122,7 +122,7 @@ struct LineParser {
     path: Vec<String>,
     /// The number of positional arguments so far.
     positionals: usize,
-    /// What follows is no flag, whatever it begins with.
+    /// The remaining words are positional, even if they start with a dash.
     flags_ended: bool,
     /// The flag whose value comes next.
     awaited: Option<Arg>,

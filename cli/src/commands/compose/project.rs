@@ -15,7 +15,7 @@ const FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "
 const OVERRIDES: [&str; 4] =
     ["compose.override.yaml", "compose.override.yml", "docker-compose.override.yml", "docker-compose.override.yaml"];
 
-/// What stands for the standard input.
+/// The file name that selects stdin.
 const STDIN: &str = "-";
 
 /// Options for loading a project.

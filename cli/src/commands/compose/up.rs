@@ -1,4 +1,4 @@
-//! `compose up`, of which `compose create` is the first half.
+//! `compose up` and `compose create`: create a project's containers; `up` also starts them.
 
 use anyhow::{Result, anyhow, bail};
 use futures::stream::FuturesUnordered;
@@ -101,7 +101,7 @@ async fn run_attached(
                         break;
                     }
                 }
-                // There may be some whose logs cannot be read.
+                // Containers whose logs cannot be read may still be running.
                 None => is_silent = true,
             },
             Some((member, ended)) = ends.next() => {

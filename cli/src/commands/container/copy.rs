@@ -108,7 +108,7 @@ pub(crate) fn receive(to: &str, flags: &CopyFlags, archive: impl Read) -> io::Re
     } else {
         let devices = unpack_here(to, flags.archive, &mut archive)?;
         if devices > 0 {
-            eprintln!("WARNING: devices left out: {devices} (use --archive to create them)");
+            eprintln!("WARNING: device files were skipped: {devices} (use --archive to create them)");
         }
         // Drain the padding, so that the writer gets no broken pipe.
         io::copy(&mut archive, &mut io::sink())?;
@@ -130,7 +130,7 @@ pub(crate) fn send(from: &str, flags: &CopyFlags, archive: impl Write) -> io::Re
     Ok(archive.bytes)
 }
 
-/// Says what was copied, unless an archive went over a standard stream.
+/// Prints the size and destination of the copy, unless the archive used stdin or stdout.
 pub(crate) fn print_summary(way: &Direction, flags: &CopyFlags, size: u64) {
     let to = match way {
         Direction::Out { to, .. } if to == "-" => return,

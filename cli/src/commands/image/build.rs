@@ -121,7 +121,7 @@ fn build_with_buildah(node: &Node, args: &Build, progress: &str, mut request: Bu
         ("sbom", is_wanted(&args.sbom)),
     ] {
         if is_given {
-            bail!("--{name} is for BuildKit: set {} to where it listens", buildkit::HOST);
+            bail!("--{name} requires BuildKit: set {} to the address of a BuildKit daemon", buildkit::HOST);
         }
     }
     for (name, texts) in [("cache-from", &args.cache_from), ("cache-to", &args.cache_to)] {

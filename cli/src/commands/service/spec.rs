@@ -102,7 +102,7 @@ fn mode(word: &str, replicas: Option<u64>, max_concurrent: Option<u64>) -> Resul
     }
 }
 
-/// What `--log-driver` and `--log-opt` say, if anything.
+/// The log driver from `--log-driver` and `--log-opt`; `None` if neither is given.
 pub(crate) fn log_driver(name: Option<&String>, options: &[String]) -> Option<Driver> {
     let is_said = name.is_some() || !options.is_empty();
     is_said.then(|| Driver { name: name.cloned(), options: Some(env::pairs(options)) })

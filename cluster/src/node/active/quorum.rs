@@ -10,7 +10,7 @@ use crate::model::{Node, NodeRole};
 use crate::store::Store;
 
 impl ActiveNode {
-    /// Asks every manager where it stands, this one first. `None` if this node is a worker.
+    /// Queries every manager's Raft log position, this one first. `None` if this node is a worker.
     pub(in crate::node) async fn quorum(&self) -> Option<Vec<ManagerPosition>> {
         if self.role() != NodeRole::Manager {
             return None;

@@ -1,4 +1,4 @@
-//! Promotions and demotions, among the other faults.
+//! Simulation tests of manager promotion and demotion while faults are injected.
 
 use std::time::Duration;
 

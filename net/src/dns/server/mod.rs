@@ -29,9 +29,9 @@ use crate::model::intent::DnsPorts;
 const FORWARDS_MAX: usize = 256;
 /// Clients connected by TCP; one more is hung up on.
 const CLIENTS_MAX: usize = 64;
-/// How long one server has to answer before the next one is asked.
+/// How long one server has to respond before the next one is queried.
 const TRY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often each server is asked.
+/// How many times each server is queried.
 const ROUNDS: usize = 2;
 /// How long a TCP client may be silent (RFC 7766, section 6.2.3 asks for seconds).
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);

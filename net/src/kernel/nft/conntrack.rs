@@ -131,7 +131,7 @@ fn dump_by_reply_source(answered_by: Ipv4Addr) -> Message {
     request
 }
 
-/// How many connections the socket's namespace tracks, if the kernel tells.
+/// The number of connections tracked in the socket's namespace, if the kernel reports it.
 fn count(socket: &NetlinkSocket) -> Option<u32> {
     let told = socket.query(message(IPCTNL_MSG_CT_GET_STATS, AF_UNSPEC)).ok()?;
     Attributes::after(&told, HEADER).get(CTA_STATS_GLOBAL_ENTRIES)?.u32_be()

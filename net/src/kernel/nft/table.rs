@@ -159,7 +159,7 @@ fn transact(socket: &NetlinkSocket, layer: Layer, messages: Vec<Message>, labels
     })
 }
 
-/// The empty chain by whose name a table's content is told.
+/// The empty chain whose name identifies the table's content.
 pub(super) fn digest_chain(digest: u64) -> Chain {
     Chain::plain(format!("{DIGEST_PREFIX}{digest:016x}"), Vec::new())
 }

@@ -23,7 +23,7 @@ use crate::kernel::post_pivot::{make_read_only, mask, set_sysctl};
 use crate::kernel::pre_exec;
 use crate::kernel::pre_exec::setup_error;
 
-/// Its whole way. Returns only the reason why the program does not run.
+/// Sets up the container and executes its program. Returns only on failure.
 pub(super) fn run(bundle: &Bundle, entry: &HostHandles, gate: &StartBarrier, channel: &OwnedFd) -> ProcessError {
     let environment = match set_up_container(bundle, entry, gate, channel) {
         Ok(environment) => environment,

@@ -49,7 +49,7 @@ impl Launched {
 }
 
 impl Bundle {
-    /// What its hooks are told.
+    /// The state that is passed to its hooks.
     pub(crate) fn state<'a>(&'a self, status: &'a str, pid: i32) -> State<'a> {
         State {
             oci_version: &self.version,

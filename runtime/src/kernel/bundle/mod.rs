@@ -43,7 +43,7 @@ pub(crate) struct Bundle {
     pub(crate) id: String,
     /// Of the specification that it is written by.
     pub(crate) version: String,
-    /// For hooks, which are told of them.
+    /// Passed to hooks.
     pub(crate) annotations: Option<HashMap<String, String>>,
     /// Where the bundle is.
     pub(crate) directory: PathBuf,

@@ -52,13 +52,13 @@ impl StartBarrier {
         wait_for_byte(self.start.as_fd())
     }
 
-    /// Says that the program is about to be executed.
+    /// Reports that the program is about to be executed.
     pub(super) fn report_exec(&self) {
         // There may be no reader, but this process holds both ends.
         write(&self.outcome, b" ").ok();
     }
 
-    /// Says why the program does not run. A program that does says nothing more.
+    /// Reports why the program did not start. After a successful exec nothing more is written.
     pub(super) fn report_error(&self, error: &ProcessError) {
         let text = serde_json::to_vec(error).unwrap_or_default();
         write(&self.outcome, &text).ok();

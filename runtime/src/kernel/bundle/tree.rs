@@ -304,7 +304,7 @@ fn check_proc_self() -> io::Result<()> {
     let Ok(found) = open("/proc/self", flags, Mode::empty()) else { return Ok(()) };
     match fstatfs(&found)?.filesystem_type() == PROC_SUPER_MAGIC {
         true => Ok(()),
-        false => Err(io::Error::other("its /proc/self is the image's own: have the bundle mount proc on /proc")),
+        false => Err(io::Error::other("/proc/self is not on a proc file system: have the bundle mount proc on /proc")),
     }
 }
 

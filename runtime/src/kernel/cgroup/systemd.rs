@@ -138,7 +138,7 @@ impl Scope {
         Ok(holder)
     }
 
-    /// Tells systemd of other limits.
+    /// Sends changed limits to systemd.
     ///
     /// # Errors
     /// As [`start`](Self::start).

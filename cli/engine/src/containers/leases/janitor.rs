@@ -35,7 +35,7 @@ const RESCAN_DELAY: Duration = Duration::from_secs(2);
 
 /// A container event that its network peers need to know about.
 enum ContainerChange {
-    /// One runs no more.
+    /// A container has exited.
     Ended,
     /// The one with this id runs, has another name, or is gone.
     Other(String),

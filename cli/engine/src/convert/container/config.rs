@@ -131,8 +131,8 @@ fn discard_unpublishable_ports(mut config: ContainerConfig) -> ParsedConfig {
     ParsedConfig { config, warnings }
 }
 
-/// Refuses what skep does not do, where it is asked for. `ContainerIDFile` is the client's own affair, and
-/// `ArgsEscaped`, `OnBuild` and `Shell` of the configuration ask nothing of a container.
+/// Rejects unsupported fields that are set. `ContainerIDFile` is handled by the client, and `ArgsEscaped`, `OnBuild`
+/// and `Shell` of the configuration have no effect on a container.
 fn reject_unsupported_fields(host: &HostConfig) -> Result<()> {
     reject_unknown_fields(&host.other)?;
     reject_if_set("Cgroup", &host.cgroup)?;

@@ -113,7 +113,7 @@ fn aliases_unsupported_error() -> Error {
     Error::bad_argument("network-scoped alias is supported only for containers in user defined networks")
 }
 
-/// A network to join, as docker says it.
+/// Converts Docker's endpoint settings for a network to the runtime's.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
@@ -200,7 +200,7 @@ fn interface_sysctls(text: &str) -> Result<BTreeMap<String, String>> {
     text.split(',').map(|setting| read(setting.trim()).ok_or_else(|| refused(setting))).collect()
 }
 
-/// The options that an endpoint was asked for with, as `inspect` shows them.
+/// The driver options requested for an endpoint, as `inspect` shows them.
 pub(crate) fn driver_options(asked: &EndpointConfig) -> Option<BTreeMap<String, String>> {
     if !asked.driver_options.is_empty() {
         return Some(asked.driver_options.clone());

@@ -29,10 +29,10 @@ use crate::mount;
 /// The log driver of a service that has log options but names no driver.
 const LOG_DRIVER_DEFAULT: &str = "json-file";
 
-/// Permissions of the file of a secret or a config where nothing is said.
+/// The default file mode of a secret or config.
 const FILE_MODE_DEFAULT: u32 = 0o444;
 
-/// Tasks that an update replaces at a time where its settings do not say: as docker's own client has it.
+/// The default number of tasks that an update replaces at a time, as in Docker's client.
 pub(crate) const PARALLELISM_DEFAULT: u64 = 1;
 
 /// Parses an enum name; `refused` builds the error for an unknown one. Go's empty string means unset.
@@ -50,7 +50,7 @@ fn invalid(what: &str) -> impl FnOnce(&str) -> String {
     move |word| format!("invalid {what}: {word:?}")
 }
 
-/// What is given replaces what is there.
+/// Overwrites `field` if a value is given.
 fn set_if_some<T: Clone>(field: &mut T, given: Option<&T>) {
     if let Some(given) = given {
         field.clone_from(given);
@@ -64,7 +64,7 @@ fn reject_if_present<T: Serialize>(name: &str, value: Option<&T>) -> Result<()> 
 /// Converts the request for a new service.
 ///
 /// # Errors
-/// [`ErrorKind::BadArgument`] for what cannot be, [`ErrorKind::NotSupported`] for what skep cannot do.
+/// [`ErrorKind::BadArgument`] for an invalid value, [`ErrorKind::NotSupported`] for an unsupported one.
 pub(crate) fn to_proto_spec(request: &docker::ServiceSpec) -> Result<ServiceSpec> {
     let placement = request.task_template.placement.as_ref();
     let follows_nodes = request.mode.global.is_some() || request.mode.global_job.is_some();
@@ -128,7 +128,7 @@ pub(crate) fn merge_spec(spec: &mut ServiceSpec, given: &docker::ServiceSpec) ->
 /// A service to wait for.
 ///
 /// # Errors
-/// [`ErrorKind::BadArgument`] for a condition that is none.
+/// [`ErrorKind::BadArgument`] for an unknown condition.
 pub(crate) fn to_proto_dependency(given: &docker::Dependency) -> Result<Dependency> {
     let mut before = Dependency { service: given.service.clone(), ..Dependency::default() };
     let condition = parse_enum(given.condition.as_deref(), |condition| {
@@ -238,7 +238,7 @@ fn merge_endpoint(endpoint: &mut EndpointSpec, given: &docker::EndpointSpec) -> 
 /// A published port.
 ///
 /// # Errors
-/// [`ErrorKind::BadArgument`] for a word that is none.
+/// [`ErrorKind::BadArgument`] for an unknown enum name.
 pub(crate) fn to_proto_port(port: &docker::PortConfig) -> Result<PortConfig> {
     let mut wanted = PortConfig {
         name: port.name.clone().unwrap_or_default(),
@@ -264,7 +264,7 @@ pub(crate) fn to_proto_port(port: &docker::PortConfig) -> Result<PortConfig> {
     Ok(wanted)
 }
 
-/// A network to be on.
+/// Converts a network attachment.
 pub(crate) fn to_proto_network(network: &docker::NetworkAttachmentConfig) -> NetworkAttachmentSpec {
     NetworkAttachmentSpec {
         target: network.target.clone().unwrap_or_default(),
@@ -274,7 +274,7 @@ pub(crate) fn to_proto_network(network: &docker::NetworkAttachmentConfig) -> Net
     }
 }
 
-/// A secret to have.
+/// Converts a secret reference.
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for an owner that is no number.
@@ -282,7 +282,7 @@ pub(crate) fn to_proto_secret(given: &docker::FileReference) -> Result<BlobRefer
     to_blob_reference(given, given.secret_id.as_ref(), given.secret_name.as_ref())
 }
 
-/// A config to have.
+/// Converts a config reference.
 ///
 /// # Errors
 /// As [`to_proto_secret`], and [`ErrorKind::NotSupported`] for one that is no file.
@@ -369,7 +369,7 @@ pub(crate) fn merge_log_driver(present: Option<&LogDriver>, given: &Driver) -> D
     Driver { name: Some(present.name.clone()), options: Some(options) }
 }
 
-/// What keeps the output of tasks.
+/// Converts a log driver.
 pub(crate) fn to_proto_log_driver(driver: &Driver) -> LogDriver {
     let name = driver.name.as_deref().filter(|name| !name.is_empty()).unwrap_or(LOG_DRIVER_DEFAULT);
     LogDriver { name: name.to_owned(), options: driver.options.clone().unwrap_or_default() }
@@ -439,7 +439,7 @@ fn merge_placement(placement: &mut Placement, given: &docker::Placement) {
     }
 }
 
-/// Labels over which tasks are spread, and services that are liked or disliked.
+/// Splits placement preferences into spread labels and service affinities.
 pub(crate) fn split_preferences(preferences: &[docker::Preference]) -> (Vec<String>, Vec<Affinity>) {
     let spread = preferences.iter().filter_map(|preference| preference.spread.as_ref());
     let affinities = preferences.iter().filter_map(|preference| preference.affinity.as_ref());
@@ -554,7 +554,7 @@ fn merge_health_check(check: &mut HealthCheck, given: &HealthConfig) {
 /// A mount.
 ///
 /// # Errors
-/// [`ErrorKind::BadArgument`] for what cannot be, [`ErrorKind::NotSupported`] for what tasks do not have.
+/// [`ErrorKind::BadArgument`] for an invalid mount, [`ErrorKind::NotSupported`] for options that tasks do not support.
 pub(crate) fn to_proto_mount(given: &docker_mount::Mount) -> Result<Mount> {
     let wanted = from_docker(given)?;
     reject_if_set("BindOptions.NonRecursive", &wanted.not_recursive)?;

@@ -83,7 +83,7 @@ fn output(args: &Build) -> Result<(BuildPlace, Option<String>)> {
     let goes_to_registry = output.kind == "image";
     for (flag, is_done) in [("load", !args.load || is_kept), ("push", !args.push || is_kept || goes_to_registry)] {
         if !is_done {
-            bail!("--{flag} wants an image, and --output something else: leave out one of them");
+            bail!("--{flag} needs an image, but --output exports something else: leave out one of them");
         }
     }
     if args.push && goes_to_registry {
@@ -177,7 +177,10 @@ mod tests {
             assert_eq!(asked(flags).unwrap(), (kind.to_owned(), is_pushed), "{flags}");
         }
         for flags in ["--load --output type=image", "--push --output out", "--load --output type=docker,dest=a.tar"] {
-            assert!(asked(flags).unwrap_err().to_string().contains(" wants an image, and --output "), "{flags}");
+            assert!(
+                asked(flags).unwrap_err().to_string().contains(" needs an image, but --output exports "),
+                "{flags}"
+            );
         }
     }
 }
